@@ -7,12 +7,16 @@
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use quorate::api::grpc::server::Incoming;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
+use std::task::{Context, Poll};
 use tokio::sync::oneshot;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, BoxStream, Service, StdError};
 use tonic::{Request, Response, Status};
 
 /// Written before it is used, as a log's segments are: a sync then has no block to allocate.
@@ -37,10 +41,8 @@ pub fn serve_if_asked() {
     let queue = Arc::new(Queue::default());
     let writer = queue.clone();
     std::thread::spawn(move || write(&writer, Path::new(&folder)).expect("the disk takes it"));
-    let service = pb::kv_server::KvServer::new(Floor {
-        queue,
-        value: vec![b'v'; crate::loads::VALUE_BYTES].into(),
-    });
+    let service =
+        Served(Arc::new(Floor { queue, value: vec![b'v'; crate::loads::VALUE_BYTES].into() }));
     crate::harness::runtime().block_on(async {
         let listener = tokio::net::TcpListener::bind(&address).await.expect("the port is free");
         loop {
@@ -95,6 +97,30 @@ struct Floor {
     value: bytes::Bytes,
 }
 
+#[derive(Clone)]
+struct Served(Arc<Floor>);
+
+impl<B> Service<http::Request<B>> for Served
+where
+    B: http_body::Body<Data = bytes::Bytes, Error: Into<StdError>> + Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = std::convert::Infallible;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+        let (floor, uri) = (self.0.clone(), request.uri().clone());
+        let call = Incoming { request: request.map(Body::new), message_bytes_max: 2 << 20 };
+        Box::pin(async move {
+            let method = uri.path().trim_start_matches("/etcdserverpb.KV/");
+            Ok(pb::kv_server::serve(&*floor, method, call).await)
+        })
+    }
+}
+
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { cluster_id: 1 << 60, member_id: 1 << 60, revision, raft_term: 2 })
 }
@@ -103,8 +129,6 @@ type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl pb::kv_server::Kv for Floor {
-    type RangeStreamStream = tokio_stream::Empty<Result<pb::RangeStreamResponse, Status>>;
-
     async fn put(&self, request: Request<pb::PutRequest>) -> Answer<pb::PutResponse> {
         let (answer, answered) = oneshot::channel();
         let is_first = {
@@ -132,7 +156,10 @@ impl pb::kv_server::Kv for Floor {
         }))
     }
 
-    async fn range_stream(&self, _: Request<pb::RangeRequest>) -> Answer<Self::RangeStreamStream> {
+    async fn range_stream(
+        &self,
+        _: Request<pb::RangeRequest>,
+    ) -> Answer<BoxStream<pb::RangeStreamResponse>> {
         Err(Status::unimplemented("not measured"))
     }
     async fn delete_range(

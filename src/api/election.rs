@@ -117,12 +117,10 @@ impl Election for ElectionService {
         Ok(Response::new(answer(&recipe, owner, revision)))
     }
 
-    type ObserveStream = BoxStream<pb::LeaderResponse>;
-
     async fn observe(
         &self,
         request: Request<pb::LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
+    ) -> Result<Response<BoxStream<pb::LeaderResponse>>, Status> {
         let recipe = self.recipe(&request);
         let observer = Observer {
             recipe,

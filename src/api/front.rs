@@ -10,6 +10,7 @@ use super::deadline::{self, Deadline};
 use super::election::ElectionService;
 use super::errors;
 use super::gateway;
+use super::grpc::server::Incoming;
 use super::health::HealthService;
 use super::http::{self as pages, HttpOptions};
 use super::intake::{self, Begun, Intake};
@@ -21,23 +22,14 @@ use super::long::Long;
 use super::maintenance::MaintenanceService;
 use super::members::ClusterService;
 use super::naming::Naming;
-use super::proto::etcdserverpb::auth_server::AuthServer;
-use super::proto::etcdserverpb::cluster_server::ClusterServer;
-use super::proto::etcdserverpb::kv_server::KvServer;
-use super::proto::etcdserverpb::lease_server::LeaseServer;
-use super::proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use super::proto::healthpb::health_server::HealthServer;
-use super::proto::quorate::keyspaces_server::KeyspacesServer;
-use super::proto::v3electionpb::election_server::ElectionServer;
-use super::proto::v3lockpb::lock_server::LockServer;
-use super::proto::watchpb::watch_server::WatchServer;
-use super::rpcs::{self, Counters, RPCS};
+use super::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
+use super::rpcs::{self, Counters, RPCS, Rpc};
 use super::server::{Answer, Via, others_first};
 use super::tokens::AuthOptions;
 use super::traces::{Open, Tracer};
 use super::users::AuthService;
 use super::watch::WatchService;
-use crate::io::Mono;
+use crate::io::{BoxFuture, Mono};
 use crate::multiraft::RootState;
 use crate::node::NodeHandle;
 use crate::types::limits::GRPC_OVERHEAD_BYTES;
@@ -53,8 +45,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::body::Body as TonicBody;
-use tonic::codec::CompressionEncoding;
-use tonic::codegen::{Body, BoxFuture, Service, StdError, http};
+use tonic::codegen::{Body, StdError, http};
 use tonic::{Code, Status};
 
 /// All services of one keyspace on one serving thread. Cloning counts a reference.
@@ -106,16 +97,15 @@ struct Services {
     /// Its name, if it is not the default keyspace.
     keyspace: Option<String>,
     known: Mutex<Known>,
-    kv: KvServer<KvService>,
-    watch: WatchServer<WatchService>,
-    lease: LeaseServer<LeaseService>,
-    cluster: ClusterServer<ClusterService>,
-    maintenance: MaintenanceServer<MaintenanceService>,
-    auth: AuthServer<AuthService>,
-    lock: LockServer<LockService>,
-    election: ElectionServer<ElectionService>,
-    health: HealthServer<HealthService>,
-    keyspaces: KeyspacesServer<KeyspacesService>,
+    kv: KvService,
+    watch: WatchService,
+    lease: LeaseService,
+    cluster: ClusterService,
+    maintenance: MaintenanceService,
+    auth: AuthService,
+    lock: LockService,
+    election: ElectionService,
+    keyspaces: KeyspacesService,
 }
 
 impl Front {
@@ -127,28 +117,19 @@ impl Front {
     fn of(node: NodeHandle, keyspace: Option<String>, setup: Setup) -> Front {
         // Received bytes are bounded so; what is sent is as large as it is.
         let bytes = node.limits().request_bytes_max + GRPC_OVERHEAD_BYTES;
-        macro_rules! server {
-            ($server:ident, $service:expr) => {
-                $server::new($service)
-                    .accept_compressed(CompressionEncoding::Gzip)
-                    .max_decoding_message_size(bytes)
-                    .max_encoding_message_size(usize::MAX)
-            };
-        }
         let Setup { options, counters, naming, .. } = setup.clone();
         let watch = WatchService::new(node.clone(), options.clone(), bytes, counters.clone());
         let lease = LeaseService { node: node.clone(), options: options.clone(), counters };
         Front(Arc::new(Services {
-            kv: server!(KvServer, KvService { node: node.clone() }),
-            watch: server!(WatchServer, watch),
-            lease: server!(LeaseServer, lease),
-            cluster: server!(ClusterServer, ClusterService { node: node.clone(), naming }),
-            maintenance: server!(MaintenanceServer, MaintenanceService { node: node.clone() }),
-            auth: server!(AuthServer, AuthService { node: node.clone(), options }),
-            lock: server!(LockServer, LockService { node: node.clone() }),
-            election: server!(ElectionServer, ElectionService { node: node.clone() }),
-            keyspaces: server!(KeyspacesServer, KeyspacesService { node: node.clone() }),
-            health: server!(HealthServer, HealthService),
+            kv: KvService { node: node.clone() },
+            watch,
+            lease,
+            cluster: ClusterService { node: node.clone(), naming },
+            maintenance: MaintenanceService { node: node.clone() },
+            auth: AuthService { node: node.clone(), options },
+            lock: LockService { node: node.clone() },
+            election: ElectionService { node: node.clone() },
+            keyspaces: KeyspacesService { node: node.clone() },
             message_bytes_max: bytes,
             keyspace,
             known: Mutex::default(),
@@ -200,7 +181,8 @@ impl Front {
                 request.extensions_mut().insert(name);
             }
             let begun = Begun::new(&via.load, counters);
-            let request = request.map(|body| Intake::new(body, true, &via.load, counters));
+            let request =
+                request.map(|body| TonicBody::new(Intake::new(body, true, &via.load, counters)));
             return self.rpc(request, Some(begun));
         }
         let request =
@@ -246,34 +228,44 @@ impl Services {
     }
 
     /// Calls the service; while users count, only once it is known who asks.
-    fn call_as_asked<B>(
-        self: &Arc<Services>,
-        rpc: usize,
-        mut request: http::Request<B>,
-    ) -> BoxFuture<http::Response<TonicBody>, std::convert::Infallible>
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
-    {
-        let access = RPCS[rpc].access;
+    async fn call_as_asked(
+        self: Arc<Services>,
+        rpc: &Rpc,
+        mut request: http::Request<TonicBody>,
+    ) -> http::Response<TonicBody> {
         // Streams tell their user with every message.
-        let later = RPCS[rpc].kind == rpcs::Kind::BidiStream;
-        if !self.node.auth_enabled() || access == rpcs::Access::Open || later {
-            return self.call(rpc, request);
-        }
-        let services = self.clone();
-        Box::pin(async move {
+        let later = rpc.kind == rpcs::Kind::BidiStream;
+        if self.node.auth_enabled() && rpc.access != rpcs::Access::Open && !later {
             let credentials = Credentials::of(request.headers(), request.extensions());
-            let (node, options) = (&services.node, &services.setup.options);
-            match caller::admit(node, options, access, &credentials).await {
-                Ok(asker) => {
-                    if let Some(asker) = asker {
-                        request.extensions_mut().insert(asker);
-                    }
-                    services.call(rpc, request).await
-                }
-                Err(status) => Ok(status.into_http()),
+            match caller::admit(&self.node, &self.setup.options, rpc.access, &credentials).await {
+                Ok(Some(asker)) => drop(request.extensions_mut().insert(asker)),
+                Ok(None) => {}
+                Err(status) => return status.into_http(),
             }
-        })
+        }
+        let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
+        let call = Incoming { request, message_bytes_max };
+        match rpc.service() {
+            "etcdserverpb.KV" => pb::kv_server::serve(&self.kv, method, call).await,
+            "etcdserverpb.Watch" => pb::watch_server::serve(&self.watch, method, call).await,
+            "etcdserverpb.Lease" => pb::lease_server::serve(&self.lease, method, call).await,
+            "etcdserverpb.Cluster" => pb::cluster_server::serve(&self.cluster, method, call).await,
+            "etcdserverpb.Maintenance" => {
+                pb::maintenance_server::serve(&self.maintenance, method, call).await
+            }
+            "etcdserverpb.Auth" => pb::auth_server::serve(&self.auth, method, call).await,
+            "v3lockpb.Lock" => v3lockpb::lock_server::serve(&self.lock, method, call).await,
+            "v3electionpb.Election" => {
+                v3electionpb::election_server::serve(&self.election, method, call).await
+            }
+            "grpc.health.v1.Health" => {
+                healthpb::health_server::serve(&HealthService, method, call).await
+            }
+            "quorate.Keyspaces" => {
+                quorate::keyspaces_server::serve(&self.keyspaces, method, call).await
+            }
+            other => unreachable!("{other} is listed in RPCS and has no service"),
+        }
     }
 
     /// What comes before any service: unknown methods, learners, members without a leader.
@@ -301,41 +293,6 @@ impl Services {
             return Err(ApiError::NoLeader.into());
         }
         Ok(rpc)
-    }
-
-    fn call<B>(
-        &self,
-        rpc: usize,
-        request: http::Request<B>,
-    ) -> BoxFuture<http::Response<TonicBody>, std::convert::Infallible>
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
-    {
-        // As grpc-go: who compresses is answered so. That a client could read compressed answers,
-        // which most say, is no wish for them.
-        let compressed = request.headers().get("grpc-encoding").is_some_and(|how| how == "gzip");
-        macro_rules! call {
-            ($service:ident) => {{
-                let mut service = self.$service.clone();
-                if compressed {
-                    service = service.send_compressed(CompressionEncoding::Gzip);
-                }
-                service.call(request)
-            }};
-        }
-        match RPCS[rpc].service() {
-            "etcdserverpb.KV" => call!(kv),
-            "etcdserverpb.Watch" => call!(watch),
-            "etcdserverpb.Lease" => call!(lease),
-            "etcdserverpb.Cluster" => call!(cluster),
-            "etcdserverpb.Maintenance" => call!(maintenance),
-            "etcdserverpb.Auth" => call!(auth),
-            "v3lockpb.Lock" => call!(lock),
-            "v3electionpb.Election" => call!(election),
-            "grpc.health.v1.Health" => call!(health),
-            "quorate.Keyspaces" => call!(keyspaces),
-            other => unreachable!("{other} is listed in RPCS and has no service"),
-        }
     }
 }
 
@@ -384,10 +341,7 @@ impl Answer for Front {
 impl Front {
     /// Answers one gRPC request: admission, the service, the counters. `begun` is of one that came from
     /// outside as it is.
-    pub fn rpc<B>(&self, request: http::Request<B>, begun: Option<Begun>) -> Answering
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
-    {
+    pub fn rpc(&self, request: http::Request<TonicBody>, begun: Option<Begun>) -> Answering {
         let services = &self.0;
         let path = request.uri().path();
         let found = rpcs::find(path);
@@ -406,9 +360,9 @@ impl Front {
             true => Err(intake::refusal()),
             false => services.admit(found, path, request.headers()),
         };
-        let inner = match admitted {
-            Ok(rpc) => services.call_as_asked(rpc, request),
-            Err(status) => Box::pin(std::future::ready(Ok(status.into_http()))),
+        let inner: BoxFuture<_> = match admitted {
+            Ok(rpc) => Box::pin(services.clone().call_as_asked(&RPCS[rpc], request)),
+            Err(status) => Box::pin(std::future::ready(status.into_http())),
         };
         Answering { inner, call, deadline, limit: services.message_bytes_max }
     }
@@ -487,7 +441,7 @@ fn code_in(headers: &http::HeaderMap) -> Option<Code> {
 
 /// The answer to one request. Dropping it, or what it is made of, ends the work on it.
 pub struct Answering {
-    inner: BoxFuture<http::Response<TonicBody>, std::convert::Infallible>,
+    inner: BoxFuture<http::Response<TonicBody>>,
     call: Option<Call>,
     deadline: Option<Deadline>,
     /// The bound on a received message, for the refusal's text.
@@ -497,8 +451,7 @@ pub struct Answering {
 impl Answering {
     /// What is no RPC, or none yet.
     fn of(page: impl Future<Output = http::Response<TonicBody>> + Send + 'static) -> Answering {
-        let inner = Box::pin(async { Ok(page.await) });
-        Answering { inner, call: None, deadline: None, limit: 0 }
+        Answering { inner: Box::pin(page), call: None, deadline: None, limit: 0 }
     }
 }
 
@@ -508,7 +461,7 @@ impl Future for Answering {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         let mut response = match this.inner.as_mut().poll(cx) {
-            Poll::Ready(Ok(response)) => response,
+            Poll::Ready(response) => response,
             Poll::Pending => {
                 std::task::ready!(poll_deadline(&mut this.deadline, cx));
                 this.inner = Box::pin(std::future::pending());

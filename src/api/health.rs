@@ -27,12 +27,10 @@ impl Health for HealthService {
         Ok(Response::new(answer(ServingStatus::Serving)))
     }
 
-    type WatchStream = BoxStream<HealthCheckResponse>;
-
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
         let known = request.into_inner().service.is_empty();
         let now =
             answer(if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown });

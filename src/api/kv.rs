@@ -90,12 +90,10 @@ impl Kv for KvService {
         }
     }
 
-    type RangeStreamStream = BoxStream<pb::RangeStreamResponse>;
-
     async fn range_stream(
         &self,
         request: Request<pb::RangeRequest>,
-    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+    ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
         let caller = caller_of(&request);
         let request = range_stream::check(request.into_inner())?;
         let view = fresh_view(&self.node, request.serializable).await?;

@@ -59,12 +59,10 @@ impl Lease for LeaseService {
         Ok(Response::new(pb::LeaseRevokeResponse { header }))
     }
 
-    type LeaseKeepAliveStream = BoxStream<pb::LeaseKeepAliveResponse>;
-
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+    ) -> Result<Response<BoxStream<pb::LeaseKeepAliveResponse>>, Status> {
         let state = KeepAlive {
             node: self.node.clone(),
             options: self.options.clone(),

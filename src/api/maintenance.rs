@@ -134,12 +134,10 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    type SnapshotStream = BoxStream<pb::SnapshotResponse>;
-
     async fn snapshot(
         &self,
         _: Request<pb::SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
+    ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
         snapshot::stream(&self.node).await.map(Response::new)
     }
 

@@ -21,6 +21,7 @@ pub mod election;
 pub mod errors;
 pub mod front;
 pub mod gateway;
+pub mod grpc;
 pub mod header;
 pub mod health;
 pub mod http;

@@ -1,41 +1,56 @@
-//! The types that `build.rs` generates from `proto/`. No code of ours.
+//! The types that `proto/generate` has made of `proto/`. No code of ours.
 //!
 //! Keys and values are `Bytes`: they share the buffer that the request arrived in. A request that
 //! is kept longer than its connection's turn should be copied or encoded once.
 
 // Generated code follows its generator's taste.
-#![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all, dead_code)]
+#![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all, unused)]
+
+/// All messages and services, as protobuf describes them.
+pub static DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/descriptors.bin");
 
 pub mod authpb {
-    include!(concat!(env!("OUT_DIR"), "/authpb.rs"));
+    include!("../../proto/generated/authpb.rs");
 }
 
 pub mod mvccpb {
-    include!(concat!(env!("OUT_DIR"), "/mvccpb.rs"));
+    include!("../../proto/generated/mvccpb.rs");
 }
 
 pub mod etcdserverpb {
-    include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
-}
-
-/// The Watch service as this server implements it: answers are `wire::WatchFrame`.
-pub mod watchpb {
-    include!(concat!(env!("OUT_DIR"), "/etcdserverpb.Watch.rs"));
+    include!("../../proto/generated/etcdserverpb.rs");
 }
 
 pub mod v3lockpb {
-    include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
+    include!("../../proto/generated/v3lockpb.rs");
 }
 
 pub mod v3electionpb {
-    include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
+    include!("../../proto/generated/v3electionpb.rs");
 }
 
 /// Our own.
 pub mod quorate {
-    include!(concat!(env!("OUT_DIR"), "/quorate.rs"));
+    include!("../../proto/generated/quorate.rs");
 }
 
 pub mod healthpb {
-    include!(concat!(env!("OUT_DIR"), "/grpc.health.v1.rs"));
+    include!("../../proto/generated/grpc.health.v1.rs");
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn what_is_generated_is_as_new_as_its_sources() {
+        let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/proto")).unwrap();
+        let mut sources: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
+        sources.retain(|path| path.extension().is_some_and(|end| end == "proto"));
+        sources.sort();
+        let text: Vec<u8> = sources.iter().flat_map(|path| std::fs::read(path).unwrap()).collect();
+        assert_eq!(
+            format!("{:08x}\n", crc32fast::hash(&text)),
+            include_str!("../../proto/generated/sources.crc"),
+            "run: cargo run --manifest-path proto/generate/Cargo.toml"
+        );
+    }
 }

@@ -9,7 +9,7 @@ use super::front::{LeaderLost, leader_lost};
 use super::header::header;
 use super::proto::etcdserverpb as pb;
 use super::proto::etcdserverpb::watch_request::RequestUnion;
-use super::proto::watchpb::watch_server::Watch;
+use super::proto::etcdserverpb::watch_server::Watch;
 use super::rpcs::{CODE_NAMES, Counters, WATCH};
 use super::tokens::AuthOptions;
 use super::unfold::{flat, unfold};
@@ -48,12 +48,10 @@ impl WatchService {
 
 #[async_trait]
 impl Watch for WatchService {
-    type WatchStream = BoxStream<WatchFrame>;
-
     async fn watch(
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> Result<Response<BoxStream<WatchFrame>>, Status> {
         let hub = self.node.open_watch()?;
         let session = Session {
             node: self.node.clone(),

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use tonic::Code;
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let embedded: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+    let embedded = quorate::api::proto::DESCRIPTORS;
     DescriptorPool::decode(embedded).expect("descriptors of our own build")
 });
 

@@ -76,7 +76,7 @@ fn channel(address: &str) -> Channel {
 }
 
 fn kv(address: &str) -> KvClient<Channel> {
-    KvClient::new(channel(address)).max_decoding_message_size(1 << 30)
+    KvClient::new(channel(address))
 }
 
 fn everything() -> pb::RangeRequest {

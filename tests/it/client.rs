@@ -35,7 +35,7 @@ impl Client {
         MaintenanceClient::new(self.channel.clone())
     }
     fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(64 << 20)
+        KvClient::new(self.channel.clone())
     }
     pub async fn put(&self, key: &str, value: &str) -> Result<pb::PutResponse, Status> {
         let request = pb::PutRequest {

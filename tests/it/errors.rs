@@ -17,6 +17,7 @@ use quorate::api::proto::quorate::{
 use quorate::types::ApiError;
 use std::time::Duration;
 use tonic::metadata::MetadataValue;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -75,10 +76,10 @@ async fn keyspaces(met: &mut Met, channel: &Channel) {
         note(met, client.create(create).await);
     }
     let within = |name: &'static str| {
-        KvClient::with_interceptor(channel.clone(), move |mut request: Request<()>| {
+        KvClient::new(InterceptedService::new(channel.clone(), move |mut request: Request<()>| {
             request.metadata_mut().insert("quorate-keyspace", MetadataValue::from_static(name));
             Ok(request)
-        })
+        }))
     };
     note(met, within("b").put(put("k")).await);
     let mut list = Request::new(KeyspaceListRequest::default());

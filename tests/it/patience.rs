@@ -37,8 +37,8 @@ fn an_rpc_ends_with_the_clients_patience_and_its_work_with_it() {
 async fn who_compresses_is_understood_and_answered_so() {
     let cluster = Cluster::start("gzip", 1, &[]);
     let channel = channel(&cluster.endpoints());
-    let plain = KvClient::new(channel).accept_compressed(CompressionEncoding::Gzip);
-    let mut gzip = plain.clone().send_compressed(CompressionEncoding::Gzip);
+    let plain = KvClient(KvClient::new(channel).0.accept_compressed(CompressionEncoding::Gzip));
+    let mut gzip = KvClient(plain.0.clone().send_compressed(CompressionEncoding::Gzip));
     let value = bytes::Bytes::from(vec![b'v'; 100_000]);
     let put = pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
     gzip.put(put).await.expect("a put");

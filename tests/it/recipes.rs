@@ -141,7 +141,7 @@ async fn an_election_has_one_leader_whom_everybody_can_follow() {
 #[tokio::test]
 async fn a_streamed_range_adds_up_to_the_plain_one() {
     let (_cluster, channel) = connected("pieces").await;
-    let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(64 << 20);
+    let mut kv = KvClient::new(channel.clone());
     for number in 0..300 {
         let put = pb::PutRequest {
             key: format!("k/{number:03}").into(),

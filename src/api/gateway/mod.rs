@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! POST /v3/kv/put {"key":"Zm9v"}     paths: which RPC
-//!   -> a message of its input type   json: by the descriptors that build.rs embeds
+//!   -> a message of its input type   json: by the descriptors of `proto`
 //!   -> a gRPC request                request: frames, one for each JSON text
 //!   -> Front::rpc                    the same admission, checks and counters as for gRPC
 //!   <- frames, trailers              answer: to JSON (writer), an error to its HTTP status

@@ -1,6 +1,7 @@
 //! Which RPC is behind which path. The table is etcd's; a test holds that no RPC was forgotten.
 
 use super::super::rpcs::{self, RPCS};
+use crate::api::proto::DESCRIPTORS;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use std::sync::LazyLock;
 
@@ -73,9 +74,6 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/change", "/quorate.Keyspaces/Change"),
     ("keyspace/delete", "/quorate.Keyspaces/Delete"),
 ];
-
-/// What build.rs compiled of `proto/`.
-static DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// Every message and service of `proto/`.
 pub fn descriptors() -> &'static DescriptorPool {

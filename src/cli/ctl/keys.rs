@@ -374,6 +374,6 @@ impl Ctl {
     }
 
     pub async fn kv(&self) -> Result<KvClient<Asker>, Failure> {
-        Ok(KvClient::new(self.member().await?).max_decoding_message_size(usize::MAX))
+        Ok(KvClient::new(self.member().await?))
     }
 }

@@ -238,6 +238,6 @@ impl Ctl {
     }
 
     pub async fn leases(&self) -> Result<LeaseClient<Asker>, Failure> {
-        Ok(LeaseClient::new(self.member().await?).max_decoding_message_size(usize::MAX))
+        Ok(LeaseClient::new(self.member().await?))
     }
 }

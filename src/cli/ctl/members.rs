@@ -213,6 +213,6 @@ impl MoveLeader {
 
 impl Ctl {
     pub async fn cluster(&self) -> Result<ClusterClient<Asker>, Failure> {
-        Ok(ClusterClient::new(self.member().await?).max_decoding_message_size(usize::MAX))
+        Ok(ClusterClient::new(self.member().await?))
     }
 }

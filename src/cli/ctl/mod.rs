@@ -42,6 +42,7 @@ use page::{Answer, Format, Forms};
 use std::ffi::{OsStr, OsString};
 use std::fmt::Arguments;
 use std::future::Future;
+use std::pin::Pin;
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::{Code, Status};
 
@@ -236,11 +237,7 @@ pub fn run(args: Vec<OsString>) -> Exit {
         Err(error) if !error.use_stderr() => return Exit::print(error.to_string()),
         Err(error) => return Exit::fail(1, error.to_string()),
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return Exit::fail(1, format!("Error: cannot start: {error}\n")),
-    };
-    match runtime.block_on(typed.run(&version)) {
+    match typed.run(&version) {
         Ok(()) => Exit::print(""),
         Err(Failure { code, text }) if text.is_empty() => Exit::fail(code, ""),
         Err(Failure { code, text }) => Exit::fail(code, format!("Error: {text}\n")),
@@ -284,7 +281,7 @@ pub(super) fn parse<T: CommandFactory + FromArgMatches>(
 }
 
 impl Typed {
-    async fn run(mut self, version: &str) -> Done {
+    fn run(mut self, version: &str) -> Done {
         self.ctl.format = Format::named(&self.ctl.write_out)?;
         if !matches!(self.command, Command::Version | Command::Completion { .. }) {
             self.ctl.connection.ask_password("Password: ")?;
@@ -294,32 +291,32 @@ impl Typed {
             eprintln!("{:?} --write-out={} --hex={}", ctl.connection, ctl.write_out, ctl.hex);
         }
         match self.command {
-            Command::Get(get) => get.run(ctl).await,
-            Command::Put(put) => put.run(ctl).await,
-            Command::Del(del) => del.run(ctl).await,
-            Command::Txn(txn) => txn.run(ctl).await,
-            Command::Compaction(compaction) => compaction.run(ctl).await,
-            Command::Watch(watch) => watch.run(ctl).await,
-            Command::Lease(lease) => lease.run(ctl).await,
-            Command::Member(member) => member.run(ctl).await,
-            Command::MoveLeader(moved) => moved.run(ctl).await,
-            Command::Endpoint(endpoint) => endpoint.run(ctl).await,
-            Command::Alarm(alarm) => alarm.run(ctl).await,
-            Command::Defrag(defrag) => defrag.run(ctl).await,
-            Command::Downgrade(downgrade) => downgrade.run(ctl).await,
-            Command::Snapshot(snapshot) => snapshot.run(ctl).await,
-            Command::Auth(auth) => auth.run(ctl).await,
-            Command::User(user) => user.run(ctl).await,
-            Command::Role(role) => role.run(ctl).await,
-            Command::Lock(lock) => lock.run(ctl).await,
-            Command::Elect(elect) => elect.run(ctl).await,
-            Command::Keyspace(keyspace) => keyspace.run(ctl).await,
-            Command::MakeMirror(mirror) => mirror.run(ctl).await,
-            Command::Check(check) => check.run(ctl).await,
-            Command::Top(top) => top.run(ctl).await,
-            Command::Diagnose(diagnose) => diagnose.run(ctl).await,
-            Command::Du(du) => du.run(ctl).await,
-            Command::History(history) => history.run(ctl).await,
+            Command::Get(get) => wait_for(Box::pin(get.run(ctl))),
+            Command::Put(put) => wait_for(Box::pin(put.run(ctl))),
+            Command::Del(del) => wait_for(Box::pin(del.run(ctl))),
+            Command::Txn(txn) => wait_for(Box::pin(txn.run(ctl))),
+            Command::Compaction(compaction) => wait_for(Box::pin(compaction.run(ctl))),
+            Command::Watch(watch) => wait_for(Box::pin(watch.run(ctl))),
+            Command::Lease(lease) => wait_for(Box::pin(lease.run(ctl))),
+            Command::Member(member) => wait_for(Box::pin(member.run(ctl))),
+            Command::MoveLeader(moved) => wait_for(Box::pin(moved.run(ctl))),
+            Command::Endpoint(endpoint) => wait_for(Box::pin(endpoint.run(ctl))),
+            Command::Alarm(alarm) => wait_for(Box::pin(alarm.run(ctl))),
+            Command::Defrag(defrag) => wait_for(Box::pin(defrag.run(ctl))),
+            Command::Downgrade(downgrade) => wait_for(Box::pin(downgrade.run(ctl))),
+            Command::Snapshot(snapshot) => wait_for(Box::pin(snapshot.run(ctl))),
+            Command::Auth(auth) => wait_for(Box::pin(auth.run(ctl))),
+            Command::User(user) => wait_for(Box::pin(user.run(ctl))),
+            Command::Role(role) => wait_for(Box::pin(role.run(ctl))),
+            Command::Lock(lock) => wait_for(Box::pin(lock.run(ctl))),
+            Command::Elect(elect) => wait_for(Box::pin(elect.run(ctl))),
+            Command::Keyspace(keyspace) => wait_for(Box::pin(keyspace.run(ctl))),
+            Command::MakeMirror(mirror) => wait_for(Box::pin(mirror.run(ctl))),
+            Command::Check(check) => wait_for(Box::pin(check.run(ctl))),
+            Command::Top(top) => wait_for(Box::pin(top.run(ctl))),
+            Command::Diagnose(diagnose) => wait_for(Box::pin(diagnose.run(ctl))),
+            Command::Du(du) => wait_for(Box::pin(du.run(ctl))),
+            Command::History(history) => wait_for(Box::pin(history.run(ctl))),
             Command::Version => {
                 say!("{version}");
                 Ok(())
@@ -330,6 +327,12 @@ impl Typed {
             }
         }
     }
+}
+
+/// Runs a command to its end. Each is a future of its own: one for all of them takes long to compile.
+fn wait_for(command: Pin<Box<dyn Future<Output = Done> + '_>>) -> Done {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| format!("cannot start: {error}"))?.block_on(command)
 }
 
 impl Ctl {

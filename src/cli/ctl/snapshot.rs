@@ -55,7 +55,7 @@ impl Snapshot {
 
 /// A snapshot into a new file, once it has proved to be what was sent. Returns the version of the member, if it says so.
 pub async fn fetch(channel: Asker, partial: &Path) -> Result<String, String> {
-    let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
+    let mut client = MaintenanceClient::new(channel);
     let mut stream = client.snapshot(pb::SnapshotRequest {}).await.map_err(text)?.into_inner();
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     let (mut at, mut sum, mut last) = (0, Context::new(&SHA256), None);

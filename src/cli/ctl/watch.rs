@@ -178,8 +178,7 @@ impl Watches<'_> {
             let request_union = Some(RequestUnion::CreateRequest(create.clone()));
             requests.send(pb::WatchRequest { request_union }).expect("the other end is here");
         }
-        let mut client = WatchClient::new(self.ctl.connection.any_stream().await?)
-            .max_decoding_message_size(usize::MAX);
+        let mut client = WatchClient::new(self.ctl.connection.any_stream().await?);
         let mut asked = Request::new(UnboundedReceiverStream::new(sent));
         // A member that has lost the others says so instead of staying silent.
         asked.metadata_mut().insert("hasleader", "true".parse().expect("it is text"));

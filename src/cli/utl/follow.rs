@@ -211,7 +211,7 @@ impl Follow {
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let asked = tokio_stream::once(pb::WatchRequest { request_union });
         let asked = asked.chain(tokio_stream::pending());
-        let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut client = WatchClient::new(channel.clone());
         let mut stream = client.watch(asked).await.map_err(text)?.into_inner();
         loop {
             let is_waiting = log.since.is_some_and(|since| {

@@ -55,7 +55,7 @@ pub fn with_server<F: Future<Output = ()>>(name: &str, flags: &[&str], test: imp
 
 impl Server {
     fn kv(&self) -> pb::kv_client::KvClient<Channel> {
-        pb::kv_client::KvClient::new(self.channel.clone()).max_decoding_message_size(64 << 20)
+        pb::kv_client::KvClient::new(self.channel.clone())
     }
     pub fn leases(&self) -> pb::lease_client::LeaseClient<Channel> {
         pb::lease_client::LeaseClient::new(self.channel.clone())

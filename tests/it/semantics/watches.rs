@@ -26,8 +26,7 @@ impl Watching {
         let (requests, sent) = mpsc::unbounded_channel();
         let union = Some(RequestUnion::CreateRequest(create));
         requests.send(pb::WatchRequest { request_union: union }).expect("we hold the other end");
-        let mut client = pb::watch_client::WatchClient::new(server.channel.clone())
-            .max_decoding_message_size(usize::MAX);
+        let mut client = pb::watch_client::WatchClient::new(server.channel.clone());
         let sent = UnboundedReceiverStream::new(sent);
         let answers = client.watch(sent).await.expect("a stream").into_inner();
         let mut watching = Watching { requests, answers };

@@ -1,0 +1,65 @@
+//! A call's way from a client's method to its connection, and back.
+
+use super::codec::{self, AnyCodec, Outgoing};
+use super::server::Pending;
+use bytes::Bytes;
+use prost::Message;
+use std::pin::Pin;
+use tokio_stream::Stream;
+use tonic::body::Body;
+use tonic::client::{Grpc, GrpcService};
+use tonic::codegen::StdError;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Request, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+/// What carries calls.
+pub trait Transport: GrpcService<Body, Future: Send, ResponseBody: Received> + Send {}
+impl<T: GrpcService<Body, Future: Send, ResponseBody: Received> + Send> Transport for T {}
+
+pub trait Received: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static {}
+impl<B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static> Received for B {}
+
+pub fn unary<'a, Out: Message + Default>(
+    grpc: &'a mut Grpc<impl Transport>,
+    path: &'static str,
+    request: Request<impl Message + 'static>,
+) -> Pending<'a, Out> {
+    let asked = any_unary(grpc, path, request.map(|message| Box::new(message) as Outgoing));
+    Box::pin(async move {
+        let mut answer = asked.await?;
+        let message = codec::decode(std::mem::take(answer.get_mut()))?;
+        Ok(answer.map(|_| message))
+    })
+}
+
+fn any_unary<'a>(
+    grpc: &'a mut Grpc<impl Transport>,
+    path: &'static str,
+    request: Request<Outgoing>,
+) -> Pending<'a, Bytes> {
+    Box::pin(async move {
+        grpc.ready().await.map_err(not_ready)?;
+        let asked: Pending<'_, _> =
+            Box::pin(grpc.unary(request, PathAndQuery::from_static(path), AnyCodec));
+        asked.await
+    })
+}
+
+pub fn stream<'a, In: Message + 'static, Out: Message + Default + 'static>(
+    grpc: &'a mut Grpc<impl Transport>,
+    path: &'static str,
+    request: Request<impl Stream<Item = In> + Send + 'static>,
+) -> Pending<'a, Streaming<Out>> {
+    let request = request.map(|all| Box::pin(all) as Pin<Box<dyn Stream<Item = In> + Send>>);
+    Box::pin(async move {
+        grpc.ready().await.map_err(not_ready)?;
+        let asked: Pending<'_, _> =
+            Box::pin(grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::new()));
+        asked.await
+    })
+}
+
+fn not_ready(error: impl Into<StdError>) -> Status {
+    Status::unknown(format!("the connection is not ready: {}", error.into()))
+}
