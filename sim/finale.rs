@@ -65,6 +65,7 @@ impl World {
         self.verify_stores()?;
         self.watchers_catch_up(self.bound_us())?;
         self.rests()?;
+        self.resting_leader_dies()?;
         // The power fails everywhere.
         self.note(|| "the power fails everywhere".to_owned());
         for m in 0..self.slots.len() {

@@ -17,6 +17,7 @@ use quorate::multiraft::meta::GroupMeta;
 use quorate::multiraft::root::RootState;
 use quorate::multiraft::{Applier, TrimPolicy};
 use quorate::mvcc::ReadError;
+use quorate::node::rest::Rests;
 use quorate::node::tokens::Tokens;
 use quorate::node::{
     Action, BootConfig, BootError, CoreConfig, Effect, Engine, Events, Founding, WatchRoom, boot,
@@ -512,6 +513,7 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     boot.chunk_bytes = plan.snapshot_chunk_bytes;
     let core = &mut boot.core;
     core.pre_vote = plan.pre_vote;
+    core.rests = Rests { after_ticks: plan.rest_ticks, woken_per_tick: plan.woken_per_tick };
     core.tail_bytes = plan.wal_tail_bytes.max(64 << 10);
     core.trim =
         TrimPolicy { keep_entries: plan.trim_keep_entries, keep_bytes: 64 << 20, step_entries: 1 };

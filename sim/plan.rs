@@ -111,6 +111,9 @@ pub struct Plan {
     pub tick_us: u64,
     pub election_ticks: u32,
     pub pre_vote: bool,
+    /// Mostly so few that groups rest between two calls.
+    pub rest_ticks: u32,
+    pub woken_per_tick: usize,
     pub segment_bytes: u64,
     pub cache_bytes: usize,
     pub wal_tail_bytes: u64,
@@ -213,6 +216,8 @@ impl Plan {
             election_ticks: 10,
             // Without it more elections are decided by the vote itself.
             pre_vote: limits.chance(2, 3),
+            rest_ticks: pick(&mut seed.stream("plan-rest"), &[0, 1, 2, 5]),
+            woken_per_tick: pick(&mut seed.stream("plan-wake"), &[1, 512]),
             segment_bytes: pick(&mut limits, &[8 << 10, 32 << 10, 256 << 10]),
             cache_bytes: pick(&mut limits, &[64 << 10, 256 << 10, 4 << 20]),
             wal_tail_bytes: pick(&mut limits, &[8 << 10, 64 << 10, 512 << 10]),
@@ -312,6 +317,11 @@ impl Plan {
             idle_ms: pick(draws, &[100, 1_000, 10_000, u64::MAX / 2]),
             compact_entries: pick(draws, &[3, 16, 16, 512]),
         }
+    }
+    /// For how long at a time clients leave a further group alone during the chaos, if they do.
+    pub fn lull_us(&self) -> Option<u64> {
+        pick(&mut self.stream("lulls"), &[None, None, Some(1), Some(4)])
+            .map(|n| n * self.election_us())
     }
     pub fn election_us(&self) -> u64 {
         self.tick_us * u64::from(self.election_ticks)

@@ -87,6 +87,8 @@ rules! {
     "defragments-twice": "a member is asked to defragment when the last time is over",
     "told-too-early": "who has an answer finds it done: watchers were told, the core acts on it",
     "restless": "who has nothing to do saves what it has and removes what is compacted",
+    "sleepless": "a further group that nobody uses comes to rest on all its members",
+    "overslept": "a group that rests finds another leader when its own is lost, though nobody asks it for anything",
     "calm-election": "while all is well nobody stands for election",
     "answered-twice": "one place in the log answers one call",
     "acked-not-committed": "what is answered is committed",

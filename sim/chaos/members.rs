@@ -136,7 +136,8 @@ impl World {
                 self.report.faults.mattered(Fault::GroupDestroy);
             }
         }
-        for (&group, Listed { born, keyspace }) in &root.catalogue.groups {
+        for (&group, listed) in &root.catalogue.groups {
+            let Listed { born, keyspace } = &**listed;
             if keyspace.phase != Phase::Serving {
                 self.report.faults.mattered(Fault::GroupSuspend);
                 self.service.groups.retain(|serving| *serving != group);

@@ -37,6 +37,10 @@ const PAGE: usize = 4096;
 
 /// Three members that have served a few calls.
 fn small() -> World {
+    small_with(|_| {})
+}
+
+fn small_with(change: impl FnOnce(&mut Plan)) -> World {
     let mut plan = Plan::new(SEED);
     plan.faults.values_mut().for_each(|on| *on = false);
     for kind in [OpKind::Alarm, OpKind::LeaseRevoke] {
@@ -47,6 +51,7 @@ fn small() -> World {
     (plan.tail_entries, plan.cache_bytes) = (50, 64 << 10);
     (plan.watch.watchers, plan.watch.past, plan.watch.slow_us) = (2, true, 2 * MS);
     (plan.watch.think_us, plan.watch.breaks, plan.watch.nonsense) = (100 * MS, false, false);
+    change(&mut plan);
     let mut world = World::new(plan, &Job::default());
     world.begin().and_then(|()| world.run_until(2 * SECOND)).expect("nothing disturbs it");
     world.chaos.is_on = true;
@@ -363,6 +368,19 @@ fn room() {
             world.calls.are_over = true;
             world.settle()?;
             world.rests()
+        });
+    }
+    let never = [("sleepless", (u32::MAX, 1)), ("overslept", (1, 0))];
+    for (rule, never) in never {
+        collected(rule, |spoilt| {
+            let world = &mut small_with(|plan| {
+                plan.groups = 2;
+                plan.watch.watchers = 0;
+                (plan.rest_ticks, plan.woken_per_tick) = if spoilt { never } else { (1, 1) };
+            });
+            calm(world)?;
+            world.rests()?;
+            world.resting_leader_dies()
         });
     }
     by_hand("alarm-stays", |world, spoilt| {

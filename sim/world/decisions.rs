@@ -87,7 +87,14 @@ impl World {
     /// The call that client `c` makes now, if it makes one.
     pub(super) fn next_call(&mut self, c: usize) -> Option<(GroupId, Call)> {
         let plan = self.plan.clone();
-        let groups = self.groups();
+        let mut groups = self.groups();
+        if let Some(lull_us) =
+            plan.lull_us().filter(|_| self.chaos.is_on && self.service.phase.is_none())
+        {
+            // Every other one in turn: faults then meet groups that rest.
+            let turn = self.now_us / lull_us;
+            groups.retain(|group| *group == GroupId::ROOT || (group.0 + turn).is_multiple_of(2));
+        }
         if self.chaos.is_on
             && let Some(script) = &mut self.decisions.script
         {

@@ -133,6 +133,10 @@ impl World {
         let Some(live) = slot.live.as_ref().filter(|_| slot.process == sent_by) else {
             return true;
         };
+        // Any frame stands for the heartbeats of the groups that rest under its sender.
+        if live.group_ids().len() > 1 {
+            return true;
+        }
         let NodeMessage::Raft(messages) = what else { return false };
         messages.iter().any(|message| {
             matches!(message.body, MessageBody::Append { .. } | MessageBody::Heartbeat { .. })

@@ -1,5 +1,5 @@
 //! What members do when nobody asks for anything and all is well. No answer depends on it, so it is looked
-//! at for its own sake: they save what they have, remove what is compacted, and lead on.
+//! at for its own sake: they save what they have, remove what is compacted, lead on, and let groups rest.
 
 use super::World;
 use crate::plan::MS;
@@ -51,6 +51,7 @@ impl World {
         for &m in &members {
             self.check_log_length(m)?;
         }
+        self.groups_rest()?;
         let now = self.terms();
         // The one crash that a run is played for (`Point`) may fall into the rest.
         let has_crashed = self.report.restarts != restarts;
@@ -59,6 +60,49 @@ impl World {
             "calm-election",
             "terms were {terms:?} and are {now:?}, and nothing has happened"
         );
+        Ok(())
+    }
+
+    /// The members on which the group is awake.
+    fn awake(&self, group: GroupId) -> Vec<usize> {
+        let is_awake = |m: &usize| {
+            let live = self.slots[*m].live.as_ref();
+            live.is_some_and(|live| !live.member.core.is_resting(group)) && !self.is_removed(*m)
+        };
+        (0..self.slots.len()).filter(is_awake).collect()
+    }
+
+    fn groups_rest(&mut self) -> Checked {
+        for group in self.groups().into_iter().skip(1) {
+            let rests =
+                |world: &World| world.awake(group).is_empty() || !world.groups().contains(&group);
+            let rests = self.run_to(self.now_us + self.bound_us(), rests)?;
+            ensure!(rests, "sleepless", "group {group} stays awake on {:?}", self.awake(group));
+        }
+        Ok(())
+    }
+
+    /// The leader of a group that rests loses its power, if the others can do without it.
+    pub fn resting_leader_dies(&mut self) -> Checked {
+        let Some(&group) = self.groups().get(1) else { return Ok(()) };
+        let Some(m) = self.leader_of(group) else { return Ok(()) };
+        let mut away = self.lost_for_ever();
+        away.insert(self.slots[m].node);
+        if !self.bears(&away) {
+            return Ok(());
+        }
+        self.note(|| format!("{m} crashes while group {group} rests"));
+        self.power_off(m);
+        let is_led =
+            |world: &World| world.leader_of(group).is_some() || !world.groups().contains(&group);
+        let is_led = self.run_to(self.now_us + self.bound_us(), is_led)?;
+        ensure!(
+            is_led,
+            "overslept",
+            "group {group} has no leader; awake on {:?}",
+            self.awake(group)
+        );
+        self.plan_restart(m, self.now_us + 1);
         Ok(())
     }
 

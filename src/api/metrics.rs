@@ -85,7 +85,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         true => node.further().collect(),
         false => vec![(node.group(), node.clone())],
     };
-    told.sort_by_key(|(group, within)| (Reverse(within.view().bytes()), *group));
+    told.sort_by_cached_key(|(group, within)| (Reverse(within.view().bytes()), *group));
     told.truncate(KEYSPACES_TOLD_MAX);
     let rows: Vec<_> = told
         .iter()

@@ -18,6 +18,7 @@ use crate::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use crate::types::{ApiError, GroupId, KeyspaceInfo, NodeId, Phase, StorageError, limits};
 use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A further group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +31,8 @@ pub struct Listed {
 /// The further groups at one applied index of group 1.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalogue {
-    pub groups: BTreeMap<GroupId, Listed>,
+    /// Shared between the catalogue's versions: each change makes a copy of it.
+    pub groups: BTreeMap<GroupId, Arc<Listed>>,
     /// The newest id ever given out; 0 before the first.
     pub newest: GroupId,
 }
@@ -46,7 +48,7 @@ impl Catalogue {
     ) -> Catalogue {
         let born: BTreeSet<NodeId> = voters.iter().copied().collect();
         let further = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
-        let listed = |(group, keyspace)| (group, Listed { born: born.clone(), keyspace });
+        let listed = |(group, keyspace)| (group, Arc::new(Listed { born: born.clone(), keyspace }));
         let groups: BTreeMap<_, _> = further.map(listed).collect();
         let newest = groups.keys().next_back().copied().unwrap_or(GroupId::ROOT);
         Catalogue { groups, newest }
@@ -60,6 +62,15 @@ impl Catalogue {
     /// What is agreed on about each.
     pub fn listed(&self) -> BTreeMap<GroupId, KeyspaceInfo> {
         self.groups.iter().map(|(&group, listed)| (group, listed.keyspace.clone())).collect()
+    }
+
+    /// The groups that are listed otherwise than `before`, new ones among them.
+    pub fn changed_since<'a>(
+        &'a self,
+        before: &'a Catalogue,
+    ) -> impl Iterator<Item = GroupId> + 'a {
+        let differs = |(group, listed): &(&GroupId, _)| before.groups.get(*group) != Some(*listed);
+        self.groups.iter().filter(differs).map(|(group, _)| *group)
     }
 
     /// The group of the keyspace that is called so.
@@ -88,7 +99,7 @@ impl Catalogue {
                     _ => decode_keyspace(&mut reader).map_err(|error| error.what)?,
                 };
                 let listed = Listed { born: voters.into_iter().collect(), keyspace };
-                self.groups.insert(GroupId(id), listed);
+                self.groups.insert(GroupId(id), Arc::new(listed));
             }
             NEWEST => self.newest = GroupId(id),
             _ => return Err("an unknown tag"),
@@ -104,7 +115,7 @@ impl Catalogue {
     }
 
     fn store(&self, tree: &mut Tree, group: GroupId) -> Result<(), StorageError> {
-        match self.groups.get(&group) {
+        match self.groups.get(&group).map(Arc::as_ref) {
             Some(Listed { born, keyspace }) => {
                 let mut out = BytesMut::new();
                 put_varint(&mut out, born.len() as u64);
@@ -160,7 +171,7 @@ impl RootState {
         let before = self.catalogue.newest;
         let group = GroupId(before.0.max(GroupId::ROOT.0) + 1);
         self.catalogue.newest = group;
-        self.catalogue.groups.insert(group, Listed { born, keyspace });
+        self.catalogue.groups.insert(group, Arc::new(Listed { born, keyspace }));
         self.catalogue.store(tree, group)?;
         self.catalogue.store_newest(tree, before)?;
         Ok(Ok(group))
@@ -176,7 +187,7 @@ impl RootState {
         let Some(listed) = self.catalogue.groups.get_mut(&group) else {
             return Ok(Err(ApiError::KeyspaceNotFound));
         };
-        let keyspace = &mut listed.keyspace;
+        let keyspace = &mut Arc::make_mut(listed).keyspace;
         keyspace.quota_bytes = quota_bytes.unwrap_or(keyspace.quota_bytes);
         keyspace.phase = phase.unwrap_or(keyspace.phase);
         self.catalogue.store(tree, group).map(Ok)

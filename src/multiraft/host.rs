@@ -13,12 +13,14 @@
 //!   power that the change is committed, it would ask the old configuration's quorum for ever.
 //! - A message never creates a replica.
 //! - A turn looks at the groups to which something has happened, however many there are.
+//! - A group that rests gets no ticks, and is woken before it is given any work.
 
+use super::silence::Silence;
 use super::trim::LogSizes;
 use super::turn::{ApplyJob, BatchId, InstallWanted, LogRead, SoftState, Turn, WalBatch};
 use crate::raft::{Config, Effect, Effects, Input, Replica};
 use crate::types::{
-    ConfChange, Entry, EntryKind, GroupId, HardState, LogIndex, Message, NodeId, Term,
+    ConfChange, Entry, EntryKind, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term,
 };
 use crate::wal::{Batch, Record};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -94,7 +96,10 @@ struct InFlight {
 #[derive(Debug)]
 pub struct Host {
     node: NodeId,
-    slots: BTreeMap<GroupId, Slot>,
+    slots: BTreeMap<GroupId, Box<Slot>>,
+    /// The groups that do not rest, and for how many ticks each has had no work.
+    awake: BTreeMap<GroupId, u32>,
+    pub silence: Silence,
     effects: Effects,
     forming: Forming,
     in_flight: Option<InFlight>,
@@ -111,10 +116,12 @@ pub struct Host {
 }
 
 impl Host {
-    pub fn new(node: NodeId, policy: TrimPolicy) -> Host {
+    pub fn new(node: NodeId, policy: TrimPolicy, election_ticks: u32) -> Host {
         Host {
             node,
             slots: BTreeMap::new(),
+            awake: BTreeMap::new(),
+            silence: Silence::new(election_ticks),
             effects: Effects::default(),
             forming: Forming::default(),
             in_flight: None,
@@ -149,7 +156,8 @@ impl Host {
             hard,
             sizes,
         };
-        let before = self.slots.insert(group, slot);
+        self.awake.insert(group, 0);
+        let before = self.slots.insert(group, Box::new(slot));
         assert!(before.is_none(), "group {group} was added twice");
     }
 
@@ -174,6 +182,7 @@ impl Host {
             return;
         }
         self.turn.forget(group);
+        self.awake.remove(&group);
         self.forming.held.retain(|message| message.group != group);
         self.forming.ends.remove(&group);
         self.forming.groups.remove(&group);
@@ -204,10 +213,48 @@ impl Host {
         self.messages_out
     }
 
-    /// One tick of every group.
+    /// The groups that do not rest, ascending.
+    pub fn awake(&self) -> Vec<GroupId> {
+        self.awake.keys().copied().collect()
+    }
+    pub fn awake_count(&self) -> usize {
+        self.awake.len()
+    }
+    pub fn is_awake(&self, group: GroupId) -> bool {
+        self.awake.contains_key(&group)
+    }
+    /// For how long a group that is awake has had nothing to do but heartbeats.
+    pub fn idle_ticks(&self, group: GroupId) -> u32 {
+        self.awake[&group]
+    }
+
+    /// Whether nothing of the group is on its way to the disk, to the state, or to a peer that is present.
+    pub fn is_quiet(&self, group: GroupId) -> bool {
+        let slot = &self.slots[&group];
+        !slot.forming && !slot.in_flight && slot.replica.is_quiet(|id| self.silence.is_present(id))
+    }
+
+    /// Stops the ticks of a quiet group.
+    pub fn rest(&mut self, group: GroupId) {
+        assert!(self.is_quiet(group), "group {group} rests with work under way");
+        self.step(group, Input::Rest);
+        self.slot(group).waiting.shrink_to_fit();
+        self.awake.remove(&group);
+    }
+
+    /// The group has work, if this node has a replica of it.
+    pub fn wake(&mut self, group: GroupId) {
+        let Some(slot) = self.slots.get(&group) else { return };
+        if self.awake.insert(group, 0).is_none() {
+            let silent_ticks = self.silence.ticks(slot.replica.leader());
+            self.step(group, Input::Wake { silent_ticks });
+        }
+    }
+
+    /// One tick of every group that is awake.
     pub fn tick(&mut self) {
-        let groups: Vec<GroupId> = self.slots.keys().copied().collect();
-        for group in groups {
+        self.awake.values_mut().for_each(|ticks| *ticks = ticks.saturating_add(1));
+        for group in self.awake() {
             self.step(group, Input::Tick);
         }
         if !self.forming.records.is_empty() && !self.forming.urgent {
@@ -225,6 +272,9 @@ impl Host {
 
     /// Steps one group, if this node has a replica of it.
     pub fn step(&mut self, group: GroupId, input: Input) {
+        if is_work(&input) {
+            self.wake(group);
+        }
         let Some(slot) = self.slots.get_mut(&group) else { return };
         self.stepped.insert(group);
         let mut effects = std::mem::take(&mut self.effects);
@@ -416,6 +466,8 @@ impl Host {
                 self.turn.installs_wanted.push(InstallWanted { group, from, meta });
             }
             Effect::SoftState { leader, role, term } => {
+                // Even what is no work may bring a newer term.
+                self.awake.insert(group, 0);
                 self.turn.soft.push(SoftState { group, leader, role, term });
             }
             Effect::Conf(conf) => self.turn.confs.push((group, conf)),
@@ -514,6 +566,16 @@ impl Host {
         } else {
             self.turn.messages.push(message);
         }
+    }
+}
+
+/// Whether an input keeps a group awake. The answers to its last heartbeats do not.
+fn is_work(input: &Input) -> bool {
+    match input {
+        Input::Tick | Input::Rest | Input::Wake { .. } => false,
+        Input::Trim { .. } | Input::Unreachable(_) => false,
+        Input::Message(message) => !matches!(message.body, MessageBody::HeartbeatReply { .. }),
+        _ => true,
     }
 }
 

@@ -29,6 +29,7 @@ pub mod host;
 pub mod meta;
 pub mod outbox;
 pub mod root;
+pub mod silence;
 pub mod snapshots;
 pub mod trim;
 pub mod turn;

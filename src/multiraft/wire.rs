@@ -8,7 +8,7 @@
 use crate::codec::raft::{decode_message, encode_message};
 use crate::codec::varint::{put_bool, put_bytes, put_varint, put_zigzag};
 use crate::codec::{DecodeError, Reader};
-use crate::types::{ApiError, GroupId, LeaseId, LogIndex, Message, RequestId};
+use crate::types::{ApiError, GroupId, LeaseId, LogIndex, Message, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// One frame between two nodes.
@@ -53,6 +53,16 @@ pub enum NodeMessage {
         id: RequestId,
         error: ApiError,
     },
+    Pulse(Pulse),
+}
+
+/// A node's sign of life, in place of the heartbeats of all groups that rest (`node::rest`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pulse {
+    /// Groups that the sender leads and lets rest from now on: its term, and its last entry.
+    pub resting: Vec<(GroupId, Term, LogIndex)>,
+    /// Groups in which it is awake and hears no leader.
+    pub missed: Vec<GroupId>,
 }
 
 /// `cursor` is the item after which to go on, `None` from the beginning; `id` is 0 in the first
@@ -176,6 +186,15 @@ impl NodeMessage {
                 put_request(out, *id);
                 out.put_u8(refusal_code(error));
             }
+            NodeMessage::Pulse(Pulse { resting, missed }) => {
+                out.put_u8(10);
+                put_varint(out, resting.len() as u64);
+                for (group, term, index) in resting {
+                    [group.0, term.0, index.0].into_iter().for_each(|n| put_varint(out, n));
+                }
+                put_varint(out, missed.len() as u64);
+                missed.iter().for_each(|group| put_varint(out, group.0));
+            }
             NodeMessage::StateHashes { group, hashes } => {
                 out.put_u8(9);
                 put_varint(out, group.0);
@@ -254,6 +273,14 @@ impl NodeMessage {
                     Ok((LogIndex(r.varint("index")?), r.u64_le("state hash")?))
                 })?,
             },
+            10 => NodeMessage::Pulse(Pulse {
+                resting: r.list(3, "resting groups", |r| {
+                    let (group, term) = (GroupId(r.varint("group")?), Term(r.varint("term")?));
+                    Ok((group, term, LogIndex(r.varint("index")?)))
+                })?,
+                missed: r
+                    .list(1, "groups without a leader", |r| Ok(GroupId(r.varint("group")?)))?,
+            }),
             _ => return Err(r.error("kind of node message")),
         })
     }
@@ -364,6 +391,10 @@ mod tests {
             }),
             (request(), arbitrary::bytes())
                 .prop_map(|(id, change)| NodeMessage::MembershipAsk { id, change }),
+            any::<(u64, u64, u64)>().prop_map(|(a, b, c)| {
+                let resting = vec![(GroupId(a), Term(b), LogIndex(c))];
+                NodeMessage::Pulse(Pulse { resting, missed: vec![GroupId(b), GroupId(c)] })
+            }),
             (request(), 0..REFUSALS.len()).prop_map(|(id, at)| {
                 NodeMessage::MembershipRefused { id, error: REFUSALS[at].clone() }
             }),

@@ -98,9 +98,9 @@ pub struct Agreement {
 }
 
 impl Agreement {
-    /// Another leadership: what was told may be old.
-    pub fn forget(&mut self) {
-        *self = Agreement::default();
+    /// Whether the member has applied as much as this one, and holds the same.
+    pub fn is_level(&self, member: NodeId, own: &Trail) -> bool {
+        self.others.get(&member).is_some_and(|other| other.newest == own.newest)
     }
 
     pub fn told(&mut self, from: NodeId, hashes: Vec<(LogIndex, u64)>) {

@@ -180,7 +180,7 @@ impl Core {
     /// A peer can be reached again. Where that makes a quorum and nobody leads (a cluster that
     /// starts, or comes back), nobody need wait out an election timeout.
     pub(super) fn hurry_elections(&mut self) {
-        for group in self.group_ids().collect::<Vec<_>>() {
+        for group in self.host.awake() {
             self.hurry_election(group, 0);
         }
     }
@@ -343,6 +343,9 @@ impl Core {
             for (token, ..) in std::mem::take(&mut self.group_mut(group).transfers) {
                 self.reply(token, Err(ApiError::Stopped));
             }
+            if self.groups[&group].leads() {
+                self.host.wake(group);
+            }
             self.hand_over_to(group, |_| true);
         }
     }
@@ -365,7 +368,7 @@ impl Core {
 
     pub(super) fn tick_stop(&mut self) {
         if self.stopping_since_ms.is_some() {
-            for group in self.group_ids().collect::<Vec<_>>() {
+            for group in self.host.awake() {
                 self.hand_over_to(group, |_| true);
             }
         }
@@ -378,7 +381,7 @@ impl Core {
         let others = |entry: &super::group::Group| {
             entry.leads() && entry.conf.voters.iter().any(|&voter| voter != self.config.node)
         };
-        let leads = self.groups.values().any(others);
+        let leads = self.groups.values().any(|entry| others(entry));
         if !leads || self.now_ms >= since + 2 * self.config.election_ms() {
             self.stop_for.get_or_insert(StopReason::Asked);
         }

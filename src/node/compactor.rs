@@ -107,6 +107,14 @@ impl Compactor {
         Some(Progress { retention: self.retention, revision: at, took_ms: None })
     }
 
+    /// Whether time alone can bring a compaction about.
+    pub fn has_work(&self, revision: i64, compacted: i64) -> bool {
+        match self.retention {
+            Retention::Time { .. } => revision > compacted.max(0),
+            Retention::Revisions(count) => revision.saturating_sub(count) > compacted.max(0),
+        }
+    }
+
     /// The history begins at `compacted` now: says so if that was asked for here.
     pub fn compacted(&mut self, now_ms: u64, compacted: i64) -> Option<Progress> {
         let (revision, since_ms) = self.running.filter(|(revision, _)| *revision <= compacted)?;

@@ -4,6 +4,7 @@
 //! `cli::config` has done that.
 
 use super::compactor::Retention;
+use super::rest::Rests;
 use crate::codec::raft::encode_conf_change;
 use crate::multiraft::host::TrimPolicy;
 use crate::raft;
@@ -31,6 +32,7 @@ pub struct CoreConfig {
     pub pre_vote: bool,
     pub bounds: raft::Bounds,
     pub trim: TrimPolicy,
+    pub rests: Rests,
     /// At twice this many bytes beyond the store, writes are refused.
     pub tail_bytes: u64,
     pub request_bytes_max: usize,
@@ -76,6 +78,7 @@ impl CoreConfig {
                 keep_bytes: limits::TRIM_KEEP_BYTES,
                 step_entries: 1000,
             },
+            rests: Rests::default(),
             tail_bytes: limits::WAL_TAIL_BYTES,
             request_bytes_max: limits::REQUEST_BYTES_DEFAULT,
             quota_bytes: limits::QUOTA_BYTES_DEFAULT,

@@ -64,7 +64,11 @@ pub struct Core {
     pub(super) out: Vec<Effect>,
     pub(super) roles: Vec<SoftState>,
     pub(super) stop_for: Option<StopReason>,
-    pub(super) groups: BTreeMap<GroupId, Group>,
+    pub(super) groups: BTreeMap<GroupId, Box<Group>>,
+    /// Groups that rest and are to wake with one of the next ticks.
+    pub(super) roused: BTreeSet<GroupId>,
+    /// Groups in which something may fall due although they rest.
+    pub(super) timed: BTreeSet<GroupId>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) root: Arc<RootState>,
     pub(super) now_ms: u64,
@@ -96,8 +100,8 @@ pub struct Core {
     /// Logs of groups that the store's checkpoint does not hold: of some whose creation is about
     /// to be applied (again), and of destroyed ones.
     pub(super) orphans: BTreeMap<GroupId, raft::Boot>,
-    /// When deleted keyspaces are to end for good, while this member leads group 1.
-    pub(super) deleted: BTreeMap<GroupId, u64>,
+    /// Deleted keyspaces, and while this member leads group 1 when they are to end for good.
+    pub(super) deleted: BTreeMap<GroupId, Option<u64>>,
     /// Destroyed groups whose logs go once no checkpoint holds them.
     pub(super) doomed: BTreeSet<GroupId>,
     pub(super) counters: CoreCounters,
@@ -121,7 +125,7 @@ impl Core {
         root: Arc<RootState>,
         orphans: BTreeMap<GroupId, raft::Boot>,
     ) -> Core {
-        let mut host = Host::new(config.node, config.trim);
+        let mut host = Host::new(config.node, config.trim, config.election_ticks);
         let mut groups = BTreeMap::new();
         let mut pressure = Pressure::default();
         for GroupStart { group, boot, state } in starts {
@@ -136,7 +140,7 @@ impl Core {
                 entry.lessor.changed(change, 0);
             }
             pressure = state.pressure;
-            groups.insert(group, entry);
+            groups.insert(group, Box::new(entry));
             host.add(config.of_group(group), boot);
             if alone {
                 host.step(group, Input::Campaign);
@@ -146,6 +150,8 @@ impl Core {
         let next_context = Prng::stream(config.origin, "reads").next_u64();
         let gone = root.removed.contains(&config.node);
         let doomed = orphans.keys().copied().filter(|g| root.catalogue.is_destroyed(*g)).collect();
+        let deleted = groups.keys().filter(|group| root.catalogue.phase(**group) == Phase::Deleted);
+        let deleted = deleted.map(|group| (*group, None)).collect();
         Core {
             config,
             host,
@@ -154,6 +160,8 @@ impl Core {
             roles: Vec::new(),
             stop_for: None,
             groups,
+            roused: BTreeSet::new(),
+            timed: BTreeSet::new(),
             peers: BTreeMap::new(),
             root,
             now_ms: 0,
@@ -176,7 +184,7 @@ impl Core {
             removal: gone.then(Removal::default),
             forgot: None,
             orphans,
-            deleted: BTreeMap::new(),
+            deleted,
             doomed,
             counters: CoreCounters::default(),
         }
@@ -279,6 +287,7 @@ impl Core {
             return;
         }
         assert!(self.groups.keys().copied().eq(self.host.groups()), "a group without a replica");
+        self.check_rest();
         let requests = || self.requests.values();
         let parked: usize = requests().map(Request::parked_bytes).sum();
         assert_eq!(parked, self.parked_bytes, "bytes of parked proposals");
@@ -391,10 +400,11 @@ impl Core {
             self.ticked_ms = Some(last + due * self.config.tick_ms);
         }
         for _ in 0..due.min(TICKS_AT_ONCE_MAX) {
+            self.tick_rest();
             self.host.tick();
         }
         self.time_out_requests();
-        let groups: Vec<GroupId> = self.groups.keys().copied().collect();
+        let groups = self.host.awake();
         for &group in &groups {
             self.time_out_reads(group);
             self.lead_newborn(group);
@@ -406,12 +416,14 @@ impl Core {
         self.retry_confs();
         if now >= self.scanned_ms + SCAN_MS {
             self.scanned_ms = now;
-            for group in groups {
+            self.timed.extend(groups);
+            for group in self.timed.iter().copied().collect::<Vec<_>>() {
                 self.expire_leases(group);
                 self.checkpoint_leases(group);
                 self.compact_history(group);
                 self.review_nospace(group);
             }
+            self.timed.retain(|group| self.groups[group].is_timed());
             self.end_deleted();
         }
         self.publish();
@@ -465,7 +477,9 @@ impl Core {
             self.out.push(Effect::Refuse(from, refusal));
             return;
         }
+        self.heard_from(from);
         match message {
+            NodeMessage::Pulse(pulse) => self.pulse(from, pulse),
             NodeMessage::Raft(messages) => {
                 let full = self.is_behind();
                 for message in messages {
@@ -518,7 +532,7 @@ impl Core {
     }
 
     fn unreachable(&mut self, peer: NodeId) {
-        for group in self.group_ids().collect::<Vec<_>>() {
+        for group in self.host.awake() {
             let entry = &self.groups[&group];
             if entry.leads() && entry.conf.members().contains(&peer) {
                 self.host.step(group, Input::Unreachable(peer));
@@ -536,6 +550,7 @@ impl Core {
         let (now, asking) = (self.now_ms, std::mem::take(&mut self.asking));
         for id in asking {
             let Some(group) = self.groups.get_mut(&id) else { continue };
+            self.host.wake(id);
             if !group.outgoing.is_empty() {
                 let data = std::mem::take(&mut group.outgoing);
                 self.host.step(id, Input::Propose { data });
@@ -619,8 +634,7 @@ impl Core {
         self.tell_leader(before.leader, soft);
         let group = self.group_mut(soft.group);
         if leader_changed {
-            group.agreement.forget();
-            group.trail_told = (LogIndex::ZERO, 0);
+            group.forget_comparisons();
         }
         if leader_changed && !soft.leader.is_none() {
             group.led_since_ms = now;
@@ -670,7 +684,7 @@ impl Core {
         for change in batch.lease_changes {
             entry.lessor.changed(change, now);
         }
-        let root_changed = batch.root.is_some();
+        let root_before = batch.root.is_some().then(|| self.root.clone());
         if let Some(root) = batch.root {
             let news = news::of_members(&self.root, &root).into_iter();
             self.out.extend(news.map(|news| Effect::Tell(Told::News(news))));
@@ -681,8 +695,8 @@ impl Core {
         for result in batch.results {
             self.answer_applied(result);
         }
-        if root_changed {
-            self.root_changed();
+        if let Some(before) = root_before {
+            self.root_changed(&before);
         }
         if !overtaken {
             self.host.applied(group, index, batch.confs);
@@ -692,7 +706,7 @@ impl Core {
     }
 
     /// Looks at what a new membership means for this member and its requests.
-    fn root_changed(&mut self) {
+    fn root_changed(&mut self, before: &RootState) {
         let node = self.config.node;
         self.follow_catalogue();
         self.check_removal();
@@ -700,10 +714,19 @@ impl Core {
         if bound.is_some_and(|bound| bound != self.config.incarnation) {
             self.stop_for = Some(StopReason::IncarnationRefused);
         }
-        // Who was called back and is deleted again has all the time there is.
-        let root = &self.root;
-        self.deleted.retain(|group, _| root.catalogue.phase(*group) == Phase::Deleted);
-        for group in self.group_ids().collect::<Vec<_>>() {
+        let root = self.root.clone();
+        for group in root.catalogue.changed_since(&before.catalogue) {
+            self.host.wake(group);
+            // Who was called back and is deleted again has all the time there is.
+            match root.catalogue.phase(group) {
+                Phase::Deleted => _ = self.deleted.entry(group).or_default(),
+                _ => _ = self.deleted.remove(&group),
+            }
+        }
+        if (&root.members, &root.departing) != (&before.members, &before.departing) {
+            self.rouse(|core, group| core.conf_change_due(group).is_some());
+        }
+        for group in self.host.awake() {
             self.retry_parked(group);
             self.count_leases(group);
         }
@@ -713,13 +736,15 @@ impl Core {
     /// still fetching: it would need another one at once.
     fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
         for (group, mut index) in held {
-            let status = self.host.replica(group).map(raft::Replica::status);
-            let (Some(entry), Some(status)) = (self.groups.get_mut(&group), status) else {
+            let (Some(entry), Some(replica)) =
+                (self.groups.get_mut(&group), self.host.replica(group))
+            else {
                 continue;
             };
             let now = self.now_ms;
             entry.sending.retain(|peer, (from, until)| {
-                let progress = status.progress.iter().find(|progress| progress.id == *peer);
+                let progress =
+                    replica.status().progress.into_iter().find(|progress| progress.id == *peer);
                 now < *until && progress.is_some_and(|p| p.matched < *from)
             });
             for (from, _) in entry.sending.values() {

@@ -101,6 +101,29 @@ impl Group {
         self.trail.extend(sampled);
     }
 
+    /// What replicas have told each other of their hashes may be old.
+    pub fn forget_comparisons(&mut self) {
+        self.agreement = Agreement::default();
+        self.trail_told = (LogIndex::ZERO, 0);
+    }
+
+    /// Whether something waits here that ticks have to bring to an end.
+    pub fn is_waited_for(&self) -> bool {
+        !(self.reads.is_empty()
+            && self.parked.is_empty()
+            && self.outgoing.is_empty()
+            && self.transfers.is_empty()
+            && self.fetch.is_none())
+    }
+
+    /// Whether something may fall due although nobody asks for anything.
+    pub fn is_timed(&self) -> bool {
+        let has_history = |it: &Compactor| it.has_work(self.revision, self.compacted);
+        self.leads() && !self.lessor.is_empty()
+            || !self.alarms.is_empty()
+            || self.compactor.as_ref().is_some_and(has_history)
+    }
+
     pub fn leads(&self) -> bool {
         self.soft.role == Role::Leader
     }

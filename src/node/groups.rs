@@ -19,7 +19,7 @@ use crate::multiraft::snapshots::InstallStep;
 use crate::multiraft::turn::{BOOT_TERM, hard_state_at};
 use crate::raft::{self, Input, quorum};
 use crate::types::{
-    ApiError, ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, Phase, RootCommand,
+    ApiError, ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, RootCommand,
 };
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ impl Core {
         });
         let boot = raft::Boot { conf: meta.conf, applied: meta.applied, ..log };
         let alone = boot.conf.voters == [self.config.node];
-        self.groups.insert(group, Group::new(group, &boot));
+        self.groups.insert(group, Box::new(Group::new(group, &boot)));
         if is_new {
             self.host.create(config, boot);
         } else {
@@ -88,6 +88,8 @@ impl Core {
     fn end_group(&mut self, group: GroupId) {
         self.host.remove(group);
         self.doomed.insert(group);
+        self.timed.remove(&group);
+        self.deleted.remove(&group);
         for waiting in self.group_mut(group).reads.take_all() {
             self.fail_read(group, waiting, ApiError::Stopped);
         }
@@ -115,13 +117,13 @@ impl Core {
     /// Ends keyspaces for good that were deleted long enough ago. A leader counts from when it first sees
     /// them so: a new one gives more time, never less.
     pub(super) fn end_deleted(&mut self) {
-        let (now, root) = (self.now_ms, self.root.clone());
-        let is_deleted = |group: GroupId| root.catalogue.phase(group) == Phase::Deleted;
         if !self.groups[&GroupId::ROOT].leads() || self.is_leaving() {
-            return self.deleted.clear();
+            return self.deleted.values_mut().for_each(|due| *due = None);
         }
-        for &group in root.catalogue.groups.keys().filter(|group| is_deleted(**group)) {
-            let due = self.deleted.entry(group).or_insert(now + self.config.deleted_grace_ms);
+        let now = self.now_ms;
+        for group in self.deleted.keys().copied().collect::<Vec<_>>() {
+            let due = self.deleted.entry(group).or_default();
+            let due = due.get_or_insert(now + self.config.deleted_grace_ms);
             if now >= *due {
                 // If it gets lost, once more after the time that a request has.
                 *due = now + self.config.request_ms();
@@ -152,18 +154,23 @@ impl Core {
         if self.is_leaving() {
             return;
         }
-        for group in self.group_ids().collect::<Vec<_>>() {
+        for group in self.host.awake() {
             let entry = &self.groups[&group];
             if !entry.leads() {
                 continue;
             }
             if group == GroupId::ROOT {
                 self.finish_departure();
-            } else if let Some(change) = towards(&entry.conf, &self.wanted_conf()) {
+            } else if let Some(change) = self.conf_change_due(group) {
                 // Refused while another is under way; the next tick tries again.
                 self.host.step(group, Input::ProposeConfChange(change));
             }
         }
+    }
+
+    /// The next step of a further group's configuration towards the membership.
+    pub(super) fn conf_change_due(&self, group: GroupId) -> Option<ConfChange> {
+        towards(&self.groups[&group].conf, &self.wanted_conf())
     }
 
     /// What the further groups' configurations should be: the membership, without those that

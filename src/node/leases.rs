@@ -32,6 +32,7 @@ impl Core {
         if asked_ms.is_some_and(|at| now < at + ROUND_RETRY_MS) {
             return;
         }
+        self.host.wake(group);
         let entry = self.groups.get_mut(&group).expect("requests name groups of this core");
         if entry.leads() {
             // A read waits by itself from here; it comes back if leadership is not confirmed.

@@ -79,7 +79,6 @@ fn seconds_to_ms(seconds: i64) -> u64 {
 }
 
 impl Lessor {
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }

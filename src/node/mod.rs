@@ -40,6 +40,7 @@ pub mod news;
 pub mod quota;
 pub mod reads;
 mod requests;
+pub mod rest;
 pub mod restore;
 pub mod rewrite;
 pub mod shared;

@@ -144,7 +144,8 @@ impl Core {
     pub(super) fn tell_leaderless(&mut self) {
         let (now, node, peers) = (self.now_ms, self.config.node, &self.peers);
         let patience = LEADERLESS_TIMEOUTS * self.config.election_ms();
-        for (&group, entry) in &mut self.groups {
+        for group in self.host.awake() {
+            let entry = self.groups.get_mut(&group).expect("the host has only groups of this core");
             if !entry.soft.leader.is_none() || self.removal.is_some() {
                 continue;
             }

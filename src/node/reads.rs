@@ -148,7 +148,6 @@ impl Reads {
             + self.confirmed.values().map(Vec::len).sum::<usize>()
     }
 
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -252,6 +252,7 @@ impl Core {
     pub(super) fn dispatch(&mut self, seq: u64) {
         let Some(request) = self.requests.get(&seq) else { return };
         let (group, now) = (request.group, self.now_ms);
+        self.host.wake(group);
         let gated = match &request.kind {
             RequestKind::Lease { .. } => return self.dispatch_lease(seq, now),
             RequestKind::Publish | RequestKind::Membership { .. } | RequestKind::Compacting => {
@@ -389,7 +390,8 @@ impl Core {
             self.remove(seq);
             return;
         }
-        for group in self.groups.values_mut() {
+        for group in self.host.awake() {
+            let group = self.group_mut(group);
             group.transfers.retain(|(waiting, ..)| *waiting != token);
             if group.reads.cancel(token) {
                 return;
@@ -420,7 +422,7 @@ impl Core {
             }
             self.finish(seq, Err(error));
         }
-        for group in self.group_ids().collect::<Vec<_>>() {
+        for group in self.host.awake() {
             let over = |&mut (_, _, until): &mut (Token, NodeId, u64)| now >= until;
             let late: Vec<_> = self.group_mut(group).transfers.extract_if(.., over).collect();
             for (token, ..) in late {
@@ -464,6 +466,7 @@ impl Core {
             return self.reply(token, Err(ApiError::TooManyRequests));
         }
         entry.reads.push(Waiting { reader: Reader::Client(token), start_ms, deadline_ms });
+        self.host.wake(group);
         self.asking.insert(group);
     }
 

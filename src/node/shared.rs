@@ -211,6 +211,8 @@ pub struct Shared {
     pub lanes: Lanes,
     /// There are watchers or kept answers again: the task that looks after them may sleep.
     pub upkeep: Notify,
+    /// The groups that have watch streams, or had them at the last look.
+    pub watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>,
     /// Bounds how many long computations run at once (`NodeHandle::compute`).
     pub computing: Semaphore,
     pub metrics: Metrics,
@@ -256,6 +258,7 @@ impl Shared {
             pressure: Mutex::new(pressure),
             lanes: Lanes::default(),
             upkeep: Notify::new(),
+            watched: Mutex::default(),
             computing: Semaphore::new(COMPUTING_MAX),
             metrics: Metrics::default(),
             streams: OnceLock::new(),

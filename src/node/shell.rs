@@ -239,6 +239,10 @@ impl CoreTask {
             self.write_log()?;
             shared.turns.fetch_add(1, Ordering::Relaxed);
             if is_tick {
+                shared
+                    .metrics
+                    .awake_groups
+                    .store(self.core.awake_groups() as u64, Ordering::Relaxed);
                 self.tidy_log()?;
             }
         }
@@ -406,15 +410,16 @@ impl StoreTask {
 async fn watch_upkeep(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     while !shared.is_stopping() {
-        let is_idle = !shared.lanes.has_lent()
-            && shared.slots().iter().all(|slot| !lock(&slot.watches).has_streams());
+        lock(&shared.watched).retain(|_, slot| lock(&slot.watches).has_streams());
+        let is_idle = !shared.lanes.has_lent() && lock(&shared.watched).is_empty();
         biased_select! {
             () = shared.stopping() => return,
             () = shared.upkeep.notified(), if is_idle => {},
             () = clock.sleep_until(clock.now() + WATCH_UPKEEP), if !is_idle => {},
         }
         shared.lanes.let_go(clock.now());
-        for slot in shared.slots() {
+        let watched: Vec<_> = lock(&shared.watched).values().cloned().collect();
+        for slot in watched {
             watching::catch_up(&shared, slot);
         }
     }

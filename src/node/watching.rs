@@ -222,6 +222,7 @@ impl WatchStream {
         let id = StreamId(NEXT.fetch_add(1, Ordering::Relaxed));
         let now_ms = shared.io.clock.now().0 / 1_000_000;
         let waker = lock(&slot.watches).open(id, bell, now_ms);
+        lock(&shared.watched).insert(slot.group, slot.clone());
         shared.upkeep.notify_one();
         WatchStream { shared, slot, id, waker, is_full: AtomicBool::new(false) }
     }

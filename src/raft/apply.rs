@@ -93,7 +93,6 @@ impl Apply {
         *self = Apply::new(index);
     }
 
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_idle(&self) -> bool {
         self.out.len() == 0 && !self.reading
     }

@@ -8,7 +8,7 @@
 use super::common::Common;
 use super::progress::{Progress, Window};
 use super::read_index::{Read, ReadQueue};
-use super::{Dropped, Effect, Effects, Note, PeerStatus, conf_change, quorum};
+use super::{Dropped, Effect, Effects, Note, PeerState, PeerStatus, conf_change, quorum};
 use crate::types::{ConfChange, Entry, EntryKind, LogIndex, MessageBody, NodeId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -363,15 +363,19 @@ impl Leader {
         self.transfer.as_ref().map_or(NodeId::NONE, |transfer| transfer.to)
     }
 
-    /// Whether every follower has everything, knows it, and nobody waits for anything.
-    #[cfg(any(test, feature = "inside"))]
-    pub fn is_quiet(&self, common: &Common) -> bool {
+    /// Whether every follower that is present has everything, knows it, and nobody waits for anything.
+    pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
+        let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
+            true => peer.is_caught_up(common.log.last()),
+            // The state that is kept for it is given back by a tick.
+            false => peer.state() != PeerState::Snapshot,
+        };
         self.reads.is_empty()
             && self.transfer.is_none()
             && !common.conf.auto_leave
             && common.commit() == common.log.last()
             && common.log.persisted() == common.log.last()
-            && self.peers.values().all(|peer| peer.is_caught_up(common.log.last()))
+            && self.peers.iter().all(is_served)
     }
 
     pub fn status(&self, common: &Common) -> Vec<PeerStatus> {

@@ -134,7 +134,7 @@ impl Log {
         let changes = tail.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         log.conf_changes.extend(changes.map(|entry| entry.index));
         log.cache_all(tail);
-        log.evict();
+        log.evict(log.cache_bytes_max);
         log
     }
 
@@ -255,7 +255,7 @@ impl Log {
         }
         self.last = previous.0;
         self.cache_all(entries);
-        self.evict();
+        self.evict(self.cache_bytes_max);
     }
 
     /// What of `slice` is not in the log yet, truncating what contradicts it. The slice's `prev`
@@ -340,7 +340,7 @@ impl Log {
         let replaced = self.writes.iter().map(|w| w.from.prev()).min();
         let through = replaced.map_or(index, |bound| bound.min(index)).min(self.last);
         self.persisted = self.persisted.max(through);
-        self.evict();
+        self.evict(self.cache_bytes_max);
         true
     }
 
@@ -420,8 +420,15 @@ impl Log {
         self.cache.extend(entries);
     }
 
-    fn evict(&mut self) {
-        while self.cache_bytes > self.cache_bytes_max
+    /// Keeps nothing in memory that can be read back.
+    pub fn shrink(&mut self) {
+        self.evict(0);
+        self.cache.shrink_to_fit();
+        self.writes.shrink_to_fit();
+    }
+
+    fn evict(&mut self, bytes_max: usize) {
+        while self.cache_bytes > bytes_max
             && self.cache.front().is_some_and(|entry| entry.index <= self.persisted)
         {
             self.pop_oldest();

@@ -94,8 +94,8 @@
 //!
 //! - **Leases for reads.** A paused leader's ticks lag, so time proves nothing. Reads ask a quorum.
 //! - **Transport, storage, clocks, logging.** A tick is an input; `Note`s say what happened.
-//! - **Many groups.** Coalescing of heartbeats, quiescence and one disk for all are `multiraft`'s;
-//!   `Replica::is_quiet` and `Input::Wake` are what it needs of us.
+//! - **Many groups.** Coalescing of heartbeats, rest and one disk for all are `multiraft`'s;
+//!   `Replica::is_quiet`, `Input::Rest` and `Input::Wake` are what it needs of us.
 //! - **What an entry means.** Data is bytes. Only *that* an entry is a configuration change is
 //!   known, and its verdict comes back by `Input::ConfApplied`.
 //! - **Retrying.** A proposal that was appended may be lost with its leader; nobody is told, for
@@ -310,9 +310,12 @@ pub enum Input {
     Trim {
         index: LogIndex,
     },
-    /// The host stopped the ticks of a quiet group and takes them up again. No host does so yet.
-    #[cfg_attr(not(any(test, feature = "inside")), allow(dead_code))]
-    Wake,
+    /// The host stops the ticks of a quiet replica, which lets go of the memory it can do without.
+    Rest,
+    /// The host takes them up again. For so many of the last ones nothing has come from the leader's node.
+    Wake {
+        silent_ticks: u32,
+    },
 }
 
 /// Everything a replica can ask for. Order matters: what is to be durable goes into the WAL in

@@ -161,7 +161,6 @@ impl Progress {
     }
 
     /// Streaming, with everything up to `last` there, and told that it is committed.
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_caught_up(&self, last: LogIndex) -> bool {
         self.mode == Mode::Replicate && self.matched == last && self.sent_commit == last
     }

@@ -127,7 +127,8 @@ impl Replica {
                 }
             }
             Input::Trim { index } => self.trim(index, fx),
-            Input::Wake => self.wake(fx),
+            Input::Rest => self.common.log.shrink(),
+            Input::Wake { silent_ticks } => self.wake(silent_ticks, fx),
         }
         self.finish(fx);
     }
@@ -611,10 +612,10 @@ impl Replica {
         }
     }
 
-    fn wake(&mut self, fx: &mut Effects) {
+    fn wake(&mut self, silent_ticks: u32, fx: &mut Effects) {
         match &mut self.state {
             State::Leader(leader) => leader.wake(&mut self.common, fx),
-            _ => self.common.election_elapsed = 0,
+            _ => self.common.election_elapsed = silent_ticks,
         }
     }
 
@@ -716,7 +717,6 @@ impl Replica {
     pub fn role(&self) -> Role {
         self.state.role()
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn leader(&self) -> NodeId {
         self.common.leader
     }
@@ -746,18 +746,22 @@ impl Replica {
         self.common.log.term(index)
     }
 
-    /// Whether nothing is under way here. The host may stop the ticks of a group that has been
-    /// quiet on all its nodes for several heartbeats, and must send `Input::Wake` before it ticks
-    /// again; any other input may come without one, and then ends the quiet.
-    #[cfg(any(test, feature = "inside"))]
-    pub fn is_quiet(&self) -> bool {
+    /// Ticks since a follower has heard its leader; `None` without one.
+    pub fn leader_silent_ticks(&self) -> Option<u32> {
+        (!self.common.leader.is_none()).then_some(self.common.election_elapsed)
+    }
+
+    /// Whether nothing is under way, here or to those members that are present. The host may then stop the
+    /// ticks, and must send `Input::Wake` before it ticks again.
+    pub fn is_quiet(&self, is_present: impl Fn(NodeId) -> bool) -> bool {
         let common = &self.common;
         let idle = common.apply.is_idle()
             && common.apply.applied() == common.commit()
             && common.commit() == common.log.last()
-            && common.installing.is_none();
+            && common.installing.is_none()
+            && common.leap_wait == 0;
         idle && match &self.state {
-            State::Leader(leader) => leader.is_quiet(common),
+            State::Leader(leader) => leader.is_quiet(common, is_present),
             State::Follower(follower) => !common.leader.is_none() && follower.forwarded.len() == 0,
             State::PreCandidate(_) | State::Candidate(_) => false,
         }

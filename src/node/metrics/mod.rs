@@ -42,6 +42,7 @@ pub struct Metrics {
     pub slow_applies: AtomicU64,
     /// Ticks of a leader that came so late that followers may have begun to doubt it.
     pub late_heartbeats: AtomicU64,
+    pub awake_groups: AtomicU64,
     pub slow_read_indexes: AtomicU64,
     pub read_indexes_failed: AtomicU64,
     pub leases_renewed: AtomicU64,
@@ -141,6 +142,7 @@ impl Default for Metrics {
             proposals_failed: AtomicU64::new(0),
             slow_applies: AtomicU64::new(0),
             late_heartbeats: AtomicU64::new(0),
+            awake_groups: AtomicU64::new(0),
             slow_read_indexes: AtomicU64::new(0),
             read_indexes_failed: AtomicU64::new(0),
             leases_renewed: AtomicU64::new(0),

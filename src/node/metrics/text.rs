@@ -142,6 +142,12 @@ impl Metrics {
                 &self.late_heartbeats,
             ),
             (
+                "quorate_keyspaces_awake",
+                Type::Gauge,
+                "Keyspaces that do not rest on this member, the default one among them.",
+                &self.awake_groups,
+            ),
+            (
                 "etcd_server_slow_read_indexes_total",
                 Type::Counter,
                 "The total number of read rounds that took longer than half a second.",

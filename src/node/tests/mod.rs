@@ -2,7 +2,8 @@
 
 mod boots;
 pub(crate) mod cluster;
-pub(crate) mod restores;
+mod rest;
+pub mod restores;
 mod shell;
 mod space;
 mod stories;

@@ -199,7 +199,9 @@ impl Fuzz {
             6 => Input::Transfer(self.node()),
             7 => {
                 let hurry = Input::Hurry { ticks: self.rng.below(3) as u32 };
-                [Input::Campaign, Input::Wake, hurry][self.rng.below(3) as usize].clone()
+                [Input::Campaign, Input::Rest, Input::Wake { silent_ticks: 3 }, hurry]
+                    [self.rng.below(4) as usize]
+                    .clone()
             }
             8 | 9 => {
                 let (term, index) = self.persisting.pop_front()?;

@@ -292,7 +292,7 @@ fn run(seed: u64, steps: u64, notes: &mut BTreeMap<&'static str, u64>) {
     }
     assert!(run.agrees(), "a calm cluster disagrees:{}", run.picture());
     assert!(run.cluster.safety.newest_commit() > before, "a calm cluster takes a proposal");
-    let quiet = |id: &NodeId| run.cluster.node(*id).replica().is_quiet();
+    let quiet = |id: &NodeId| run.cluster.node(*id).replica().is_quiet(|_| true);
     assert!(run.members().iter().all(quiet), "a calm cluster is quiet");
     for (name, count) in &run.cluster.notes {
         *notes.entry(name).or_default() += count;

@@ -1,0 +1,170 @@
+//! Groups that nobody uses rest: they get no ticks, send no heartbeats, and no turn looks at them. Group 1
+//! never does.
+//!
+//! With each tick a member that has further groups sends every other one `Pulse`, which says that it lives.
+//!
+//! | a replica | rests | wakes |
+//! |---|---|---|
+//! | that leads | after `Rests::after_ticks` without work, once all members that are present, and they are a quorum, have applied everything to the same hash; the pulse tells them | when it has no quorum present, when a member is back, when a member misses it |
+//! | that follows | when it is told to, in its own term and at the end of its own log | when its leader is absent, or misses a leader itself; its timer has then run for as long as the leader was silent |
+//! | of either kind | | with a request, a message of raft, or a change in group 1 that concerns it |
+//!
+//! Nothing here needs to arrive, or to arrive in order. A replica that is awake and hears no leader says in
+//! every pulse that it misses one: so a leader never rests for long beside a follower that does not, whether
+//! that has lost a pulse or was started again. And safety owes nothing to any of it: to raft, rest is a
+//! clock that stands still.
+//!
+//! What is timed in a keyspace (leases, the end of an alarm, automatic compaction) is still looked at twice a
+//! second while it rests, and wakes it by what it proposes.
+
+use super::core::Core;
+use crate::multiraft::wire::{NodeMessage, Pulse};
+use crate::raft::quorum;
+use crate::types::{GroupId, NodeId};
+use std::collections::BTreeMap;
+
+/// A follower that has heard nothing for so many ticks misses its leader: more than one heartbeat is away, and
+/// the answer can still come within the shortest election timeout.
+const MISSED_TICKS: u32 = 2;
+
+/// When groups rest, and how they wake.
+#[derive(Clone, Copy, Debug)]
+pub struct Rests {
+    pub after_ticks: u32,
+    /// Of those that a peer's coming or going concerns, so many wake with each tick: elections of thousands at
+    /// once would keep the busy groups from their heartbeats.
+    pub woken_per_tick: usize,
+}
+
+impl Default for Rests {
+    fn default() -> Rests {
+        Rests { after_ticks: 5, woken_per_tick: 512 }
+    }
+}
+
+impl Core {
+    /// Before each tick of the groups.
+    pub(super) fn tick_rest(&mut self) {
+        if self.host.silence.tick() {
+            self.rouse(|core, group| !core.is_upheld(group));
+        }
+        for _ in 0..self.config.rests.woken_per_tick {
+            let Some(group) = self.roused.pop_first() else { break };
+            self.host.wake(group);
+        }
+        if self.groups.len() == 1 || self.removal.is_some() || self.forgot.is_some() {
+            return;
+        }
+        let others = self.root.members.keys().filter(|id| **id != self.config.node);
+        let mut pulses: BTreeMap<NodeId, Pulse> =
+            others.map(|id| (*id, Pulse::default())).collect();
+        for group in self.host.awake().into_iter().filter(|group| *group != GroupId::ROOT) {
+            let entry = &self.groups[&group];
+            if !entry.leads() {
+                let replica = self.host.replica(group).expect("every group has a replica");
+                if replica.leader_silent_ticks().is_none_or(|ticks| ticks >= MISSED_TICKS) {
+                    pulses.values_mut().for_each(|pulse| pulse.missed.push(group));
+                }
+            } else if self.may_call_rest(group) {
+                let point = (group, entry.soft.term, entry.applied);
+                pulses.values_mut().for_each(|pulse| pulse.resting.push(point));
+                self.rest(group);
+            }
+        }
+        for (to, pulse) in pulses {
+            self.send(to, NodeMessage::Pulse(pulse));
+        }
+    }
+
+    /// Any frame says that its sender lives.
+    pub(super) fn heard_from(&mut self, peer: NodeId) {
+        if self.host.silence.heard(peer) {
+            // They may have gone on without it.
+            self.rouse(|core, group| core.groups[&group].leads());
+        }
+    }
+
+    pub(super) fn pulse(&mut self, from: NodeId, Pulse { resting, missed }: Pulse) {
+        for (group, term, index) in resting {
+            let is_there = self.groups.get(&group).is_some_and(|entry| {
+                (entry.soft.leader, entry.soft.term, entry.applied) == (from, term, index)
+            });
+            if is_there && group != GroupId::ROOT && self.is_idle(group) {
+                self.rest(group);
+            }
+        }
+        for group in missed {
+            let Some(entry) = self.groups.get(&group) else { continue };
+            if entry.soft.leader == from || entry.leads() && entry.conf.members().contains(&from) {
+                self.host.wake(group);
+            }
+        }
+    }
+
+    /// Lets resting groups wake with the next ticks.
+    pub(super) fn rouse(&mut self, is_concerned: impl Fn(&Core, GroupId) -> bool) {
+        let is_due = |group: &GroupId| !self.host.is_awake(*group) && is_concerned(self, *group);
+        let due: Vec<GroupId> = self.group_ids().filter(is_due).collect();
+        self.roused.extend(due);
+    }
+
+    /// Whether those are present whom the replica's role depends on: its quorum, or its leader.
+    fn is_upheld(&self, group: GroupId) -> bool {
+        let entry = &self.groups[&group];
+        let is_present = |id| id == self.config.node || self.host.silence.is_present(id);
+        match entry.leads() {
+            true => quorum::holds(&entry.conf, is_present),
+            false => is_present(entry.soft.leader),
+        }
+    }
+
+    fn is_idle(&self, group: GroupId) -> bool {
+        self.host.is_quiet(group)
+            && !self.groups[&group].is_waited_for()
+            && self.is_upheld(group)
+            && !self.is_leaving()
+    }
+
+    fn may_call_rest(&self, group: GroupId) -> bool {
+        let entry = &self.groups[&group];
+        let agrees = |id: &NodeId| {
+            !self.host.silence.is_present(*id) || entry.agreement.is_level(*id, &entry.trail)
+        };
+        self.host.idle_ticks(group) >= self.config.rests.after_ticks
+            && self.is_idle(group)
+            && entry.conf.members().iter().all(agrees)
+            && self.conf_change_due(group).is_none()
+    }
+
+    fn rest(&mut self, group: GroupId) {
+        self.host.rest(group);
+        self.roused.remove(&group);
+        // Until it has been looked at once.
+        self.timed.insert(group);
+        let entry = self.group_mut(group);
+        // Whoever wakes may be another process, with other data.
+        entry.forget_comparisons();
+        entry.parked.shrink_to_fit();
+    }
+
+    /// How many groups do not rest, group 1 among them.
+    pub fn awake_groups(&self) -> usize {
+        self.host.awake_count()
+    }
+
+    #[cfg(any(test, feature = "inside"))]
+    pub fn is_resting(&self, group: GroupId) -> bool {
+        self.groups.contains_key(&group) && !self.host.is_awake(group)
+    }
+
+    /// What holds for groups that rest, at the end of every turn.
+    pub(super) fn check_rest(&self) {
+        for (&group, entry) in self.groups.iter().filter(|(group, _)| !self.host.is_awake(**group))
+        {
+            assert!(!entry.is_waited_for(), "group {group} rests while somebody waits");
+            assert!(!entry.is_timed() || self.timed.contains(&group), "group {group} oversleeps");
+            let is_upheld = self.is_upheld(group) || self.roused.contains(&group);
+            assert!(is_upheld, "group {group} rests without its leader or its quorum");
+        }
+    }
+}

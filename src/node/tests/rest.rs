@@ -1,0 +1,91 @@
+//! Groups that nobody uses.
+
+use super::cluster::{Cluster, group_ids};
+use crate::node::action::Action;
+use crate::types::{Command, GroupId, LeaseId, NodeId, Term};
+
+const GROUPS: u64 = 12;
+const SOME: GroupId = GroupId(5);
+
+fn come_to_rest(cluster: &mut Cluster) {
+    cluster.run_until("rest everywhere", 10_000, |cluster| {
+        let mut members = cluster.nodes.values().filter_map(|node| node.member.as_ref());
+        members.all(|member| member.core.awake_groups() == 1)
+    });
+}
+
+fn resting() -> Cluster {
+    let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.rests.woken_per_tick = 2);
+    come_to_rest(&mut cluster);
+    cluster
+}
+
+fn follower(cluster: &Cluster) -> NodeId {
+    cluster.ids().into_iter().find(|id| Some(*id) != cluster.leader(SOME)).expect("of three")
+}
+
+fn term(cluster: &Cluster, id: NodeId) -> Term {
+    cluster.member(id).core.soft(SOME).expect("a known group").term
+}
+
+#[test]
+fn they_send_nothing_and_serve_at_once() {
+    let mut cluster = resting();
+    let sent = |cluster: &Cluster| -> u64 {
+        cluster.ids().into_iter().map(|id| cluster.member(id).core.counters().1).sum()
+    };
+    let (before, id) = (sent(&cluster), follower(&cluster));
+    cluster.run(10_000);
+    assert_eq!(sent(&cluster) - before, 100 * 4, "group 1's heartbeats and their answers");
+    let (began, led) = (cluster.now_ms, term(&cluster, id));
+    cluster.write(id, SOME, "a", "1").unwrap();
+    assert!(cluster.now_ms - began < 50, "no timer is waited for");
+    assert_eq!((term(&cluster, id), cluster.member(id).core.awake_groups()), (led, 2));
+}
+
+#[test]
+fn they_outlive_a_member_and_bring_it_up_to_date_unasked() {
+    let mut cluster = resting();
+    let (gone, stays) = (cluster.leader(SOME).unwrap(), follower(&cluster));
+    cluster.crash(gone);
+    cluster.run_until("other leaders", 6_000, |cluster| {
+        group_ids(GROUPS).iter().all(|group| cluster.leader(*group).is_some())
+    });
+    cluster.write(stays, SOME, "a", "1").unwrap();
+    come_to_rest(&mut cluster);
+    cluster.start(gone).unwrap();
+    come_to_rest(&mut cluster);
+    assert_eq!(cluster.value(gone, SOME, "a").unwrap(), "1");
+}
+
+#[test]
+fn a_follower_that_is_back_before_it_was_missed_causes_no_election() {
+    let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.pre_vote = false);
+    come_to_rest(&mut cluster);
+    let id = follower(&cluster);
+    let before = term(&cluster, id);
+    cluster.crash(id);
+    cluster.start(id).unwrap();
+    come_to_rest(&mut cluster);
+    assert_eq!(term(&cluster, id), before);
+}
+
+#[test]
+fn a_leader_that_is_left_alone_steps_down() {
+    let mut cluster = resting();
+    let leader = cluster.leader(SOME).unwrap();
+    cluster.ids().into_iter().filter(|id| *id != leader).for_each(|id| cluster.crash(id));
+    cluster.run_until("no leader", 5_000, |cluster| cluster.leader(SOME).is_none());
+}
+
+#[test]
+fn a_lease_ends_in_its_time() {
+    let mut cluster = resting();
+    let id = follower(&cluster);
+    let command = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 10 };
+    cluster.call(id, |token| Action::Propose { group: SOME, token, command }).unwrap();
+    let leases = |cluster: &Cluster| cluster.view(id, SOME).leases().unwrap().len();
+    cluster.run(9_000);
+    assert!(cluster.member(id).core.is_resting(SOME) && leases(&cluster) == 1);
+    cluster.run_until("its end", 2_000, |cluster| leases(cluster) == 0);
+}
