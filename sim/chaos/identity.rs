@@ -79,7 +79,7 @@ impl World {
         if self.slots[to].live.is_some() && self.net.connected(from, to, processes) {
             return Ok(true);
         }
-        if self.net.half_open(self.now_us, from, to) {
+        if self.net.half_open(self.now_us, from, to, processes.0) {
             return Ok(true);
         }
         if self.net.is_deaf(self.now_us, to, processes.1) {

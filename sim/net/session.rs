@@ -76,8 +76,9 @@ impl Net {
         self.sessions.vanished.get(&member).is_some_and(|until| now_us < *until)
     }
     /// Whether `from` writes into a stream whose other end is dead.
-    pub fn half_open(&self, now_us: u64, from: usize, to: usize) -> bool {
-        self.vanished(now_us, to) && self.sessions.shaken.contains_key(&(from, to))
+    pub fn half_open(&self, now_us: u64, from: usize, to: usize, sender: u64) -> bool {
+        let shaken = self.sessions.shaken.get(&(from, to));
+        self.vanished(now_us, to) && shaken.is_some_and(|(process, _)| *process == sender)
     }
 
     /// From now on the process takes nothing that arrives.
