@@ -65,6 +65,9 @@ impl Cluster {
         std::fs::metadata(store).map_or(0, |meta| meta.len()) as f64 / 1e6
     }
 
+    pub fn members_mut(&mut self) -> &mut [Member] {
+        &mut self.inner.members
+    }
     pub fn members(&self) -> &[Member] {
         &self.inner.members
     }

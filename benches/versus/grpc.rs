@@ -18,6 +18,7 @@ pub type Outcome<T> = Result<T, String>;
 pub struct Connection {
     requests: SendRequest<Bytes>,
     base: String,
+    keyspace: Option<String>,
 }
 
 fn context<E: std::fmt::Display>(what: &'static str) -> impl Fn(E) -> String {
@@ -52,7 +53,12 @@ impl Connection {
         tokio::spawn(async move {
             let _ = driver.await;
         });
-        Ok(Connection { requests, base: address.to_string() })
+        Ok(Connection { requests, base: address.to_string(), keyspace: None })
+    }
+
+    /// The same connection, for requests in a keyspace.
+    pub fn within(&self, keyspace: &str) -> Connection {
+        Connection { keyspace: Some(keyspace.to_string()), ..self.clone() }
     }
 
     /// One request, one answer. A gRPC status other than OK is an error with its text.
@@ -96,7 +102,11 @@ impl Connection {
 
     async fn request(&self, path: &str) -> Outcome<(ResponseFuture, SendStream<Bytes>)> {
         let mut requests = self.requests.clone().ready().await.map_err(context("ready"))?;
-        let request = http::Request::post(format!("{}{path}", self.base))
+        let request = http::Request::post(format!("{}{path}", self.base));
+        let request = self
+            .keyspace
+            .iter()
+            .fold(request, |request, name| request.header("quorate-keyspace", name))
             .header("te", "trailers")
             .header("content-type", "application/grpc")
             .body(())

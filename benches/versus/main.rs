@@ -19,6 +19,7 @@ mod grpc;
 #[allow(dead_code, reason = "it serves the tests in tests/it as well")]
 #[path = "../../tests/it/harness.rs"]
 mod harness;
+mod keyspaces;
 mod large;
 mod loads;
 mod mix;
@@ -66,6 +67,9 @@ struct Options {
     /// Only this: a Kubernetes-like load on one server (etcd if it is given) for so many minutes.
     #[arg(long)]
     mix: Option<u64>,
+    /// Only this: so many keyspaces on three members; one of them gets --keys.
+    #[arg(long)]
+    keyspaces: Option<u64>,
     /// Where the mix writes its figures, one line a minute.
     #[arg(long, default_value = "mix.csv")]
     csv: PathBuf,
@@ -94,6 +98,10 @@ fn main() {
 async fn run(options: &Options) -> bool {
     if let Some(what) = &options.counters {
         return counters::run(options, what == "write").await;
+    }
+    if let Some(count) = options.keyspaces {
+        keyspaces::run(options, count).await;
+        return false;
     }
     if let Some(minutes) = options.mix {
         mix::run(options, minutes).await;

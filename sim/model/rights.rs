@@ -126,6 +126,7 @@ impl Users {
             Command::LeaseRevoke { .. }
             | Command::LeaseGrant { .. }
             | Command::LeaseCheckpoint { .. }
+            | Command::Load(_)
             | Command::Alarm(_) => Ok(()),
         }
     }

@@ -87,6 +87,11 @@ table! {
     KeyspaceSuspended => Unavailable, "quorate: keyspace is suspended";
     BadKeyspaceName => InvalidArgument, "quorate: a keyspace's name has up to 63 of a-z, 0-9 and inner hyphens, and is not \"default\"";
     TooManyKeyspaces => ResourceExhausted, "quorate: too many keyspaces";
+    KeyspaceLoading => Unavailable, "quorate: keyspace is being restored";
+    BadPiece => InvalidArgument, "quorate: this is not the next piece of a sound snapshot";
+    TooManyKeys => ResourceExhausted, "quorate: the keyspace has as many keys as it may";
+    TooManyLeases => ResourceExhausted, "quorate: the keyspace has as many leases as it may";
+    TooManyWatchers => ResourceExhausted, "quorate: the keyspace has as many watchers as it may";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: this is about the cluster's members: ask in the default keyspace";
     /// Not in etcd's table, so Unknown, in the words of its auth package.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";

@@ -233,6 +233,11 @@ impl Services {
         rpc: &Rpc,
         mut request: http::Request<TonicBody>,
     ) -> http::Response<TonicBody> {
+        if rpc.is_paced()
+            && let Err(error) = self.node.pace_request().await
+        {
+            return Status::from(error).into_http();
+        }
         // Streams tell their user with every message.
         let later = rpc.kind == rpcs::Kind::BidiStream;
         if self.node.auth_enabled() && rpc.access != rpcs::Access::Open && !later {
@@ -479,7 +484,13 @@ impl Future for Answering {
             let code = say_it_as_etcd(response.headers_mut(), code, self.limit);
             call.end(code);
         }
-        Poll::Ready(response.map(|inner| CountedBody { inner, call, deadline, is_begun: false }))
+        Poll::Ready(response.map(|inner| CountedBody {
+            inner,
+            call,
+            deadline,
+            is_begun: false,
+            held: None,
+        }))
     }
 }
 
@@ -512,6 +523,8 @@ pub struct CountedBody {
     deadline: Option<Deadline>,
     /// Something of it is on its way: what ends it now can no longer take its place.
     is_begun: bool,
+    /// A frame, and what it waits for: the keyspace's rate.
+    held: Option<(Frame<Bytes>, BoxFuture<()>)>,
 }
 
 /// Frames that are counted until they have left: smaller ones cost less than counting them.
@@ -541,11 +554,34 @@ impl Drop for Unsent {
 impl CountedBody {
     /// The end, in place of all that would have come.
     fn end_with(&mut self, status: &Status) -> Frame<Bytes> {
-        (self.inner, self.deadline) = (TonicBody::empty(), None);
+        (self.inner, self.deadline, self.held) = (TonicBody::empty(), None, None);
         let mut trailers = http::HeaderMap::new();
         // Cannot fail: our texts are ASCII.
         let _ = status.add_header(&mut trailers);
         Frame::trailers(trailers)
+    }
+
+    /// The next frame, once the keyspace's rate lets it go.
+    fn poll_paced(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            if let Some((_, wait)) = &mut self.held {
+                std::task::ready!(wait.as_mut().poll(cx));
+                return Poll::Ready(self.held.take().map(|(frame, _)| Ok(frame)));
+            }
+            let frame = match std::task::ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+                Some(Ok(frame)) => self.count(frame),
+                end => return Poll::Ready(end),
+            };
+            let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_paced());
+            let wait = paced.zip(frame.data_ref()).and_then(|(call, data)| {
+                let node = call.front.node();
+                Some(node.sleep_until(node.pace_bytes(data.len() as u64)?))
+            });
+            match wait {
+                Some(wait) => self.held = Some((frame, wait)),
+                None => return Poll::Ready(Some(Ok(frame))),
+            }
+        }
     }
 
     /// Counts a large frame until it has left; an answer that begins with one is refused while too
@@ -574,8 +610,8 @@ impl Body for CountedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        let frame = match Pin::new(&mut this.inner).poll_frame(cx) {
-            Poll::Ready(frame) => frame.map(|frame| frame.map(|frame| this.count(frame))),
+        let frame = match this.poll_paced(cx) {
+            Poll::Ready(frame) => frame,
             Poll::Pending => {
                 std::task::ready!(poll_deadline(&mut this.deadline, cx));
                 // What a stream has sent are whole messages.
@@ -600,7 +636,7 @@ impl Body for CountedBody {
         Poll::Ready(frame)
     }
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.held.is_none() && self.inner.is_end_stream()
     }
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()

@@ -1,13 +1,18 @@
 //! The Keyspaces service: further keyspaces come, change and go. It is our own; etcd has none.
 
+use super::proto::etcdserverpb::SnapshotResponse;
 use super::proto::quorate as pb;
 use super::proto::quorate::keyspaces_server::Keyspaces;
+use super::snapshot;
+use crate::codec::Reader;
+use crate::codec::load::decode_piece;
 use crate::io::Mono;
 use crate::node::NodeHandle;
+use crate::types::keyspace::Limit;
 use crate::types::reply::RootReply;
-use crate::types::{ApiError, GroupId, KeyspaceInfo, Phase, RootCommand};
+use crate::types::{ApiError, Command, GroupId, KeyspaceInfo, Phase, RootCommand};
 use std::time::Duration;
-use tonic::codegen::async_trait;
+use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
 /// How long a new keyspace may be without a leader before its creation is answered all the same.
@@ -26,17 +31,32 @@ impl KeyspacesService {
         found.filter(|group| *group != GroupId::ROOT).ok_or(ApiError::KeyspaceNotFound)
     }
 
+    async fn within(&self, name: &str) -> Result<NodeHandle, ApiError> {
+        self.node.of_group(self.find(name).await?).ok_or(ApiError::KeyspaceNotFound)
+    }
+
+    fn phase(&self, group: GroupId) -> Phase {
+        self.node.root().catalogue.phase(group)
+    }
+
     /// What is agreed on about a keyspace, and how it is here.
     fn told(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
         let root = self.node.root();
         let listed = root.catalogue.groups.get(&group).ok_or(ApiError::KeyspaceNotFound)?;
         let within = self.node.of_group(group).ok_or(ApiError::KeyspaceNotFound)?;
-        let KeyspaceInfo { name, quota_bytes, phase } = listed.keyspace.clone();
+        let KeyspaceInfo { name, quota_bytes, phase, limits } = listed.keyspace.clone();
         let view = within.view();
         Ok(pb::Keyspace {
             name,
             phase: phase_to_proto(phase) as i32,
             quota_bytes,
+            limits: Some(pb::KeyspaceLimits {
+                keys: limits.of(Limit::Keys),
+                leases: limits.of(Limit::Leases),
+                watchers: limits.of(Limit::Watchers),
+                requests_per_second: limits.of(Limit::RequestsPerSecond),
+                bytes_per_second: limits.of(Limit::BytesPerSecond),
+            }),
             bytes: view.bytes(),
             keys: view.live_keys(),
             revision: view.revision(),
@@ -62,8 +82,11 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceCreateRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceCreateRequest { name, quota_bytes } = request.into_inner();
-        let command = RootCommand::CreateKeyspace { name, quota_bytes };
+        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load } = request.into_inner();
+        let command = match to_load {
+            true => RootCommand::CreateToLoad { name, quota_bytes },
+            false => RootCommand::CreateKeyspace { name, quota_bytes },
+        };
         let RootReply::Keyspace(group) = self.node.propose_root(command).await? else {
             unreachable!("a creation is answered with a group")
         };
@@ -93,9 +116,15 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceChangeRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceChangeRequest { name, quota_bytes, phase } = request.into_inner();
+        let pb::KeyspaceChangeRequest { name, quota_bytes, phase, limits } = request.into_inner();
         let phase = phase.map(phase_from_proto).transpose()?;
         let group = self.find(&name).await?;
+        if phase.is_some() && self.phase(group) == Phase::Loading {
+            return Err(ApiError::KeyspaceLoading.into());
+        }
+        if let Some(limits) = limits.map(limits_from_proto) {
+            self.node.propose_root(RootCommand::LimitKeyspace { group, limits }).await?;
+        }
         self.node.propose_root(RootCommand::ChangeKeyspace { group, quota_bytes, phase }).await?;
         Ok(Response::new(self.told(group)?))
     }
@@ -106,7 +135,8 @@ impl Keyspaces for KeyspacesService {
     ) -> Result<Response<pb::KeyspaceDeleteResponse>, Status> {
         let pb::KeyspaceDeleteRequest { name, now } = request.into_inner();
         let group = self.find(&name).await?;
-        let command = match now {
+        // Half a keyspace is nothing to call back.
+        let command = match now || self.phase(group) == Phase::Loading {
             true => RootCommand::DestroyKeyspace { group, only_deleted: false },
             false => RootCommand::ChangeKeyspace {
                 group,
@@ -117,12 +147,59 @@ impl Keyspaces for KeyspacesService {
         self.node.propose_root(command).await?;
         Ok(Response::new(pb::KeyspaceDeleteResponse {}))
     }
+
+    async fn export(
+        &self,
+        request: Request<pb::KeyspaceExportRequest>,
+    ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
+        let within = self.within(&request.get_ref().name).await?;
+        if self.phase(within.group()) == Phase::Loading {
+            return Err(ApiError::KeyspaceLoading.into());
+        }
+        within.read_barrier_in_any_phase().await?;
+        snapshot::stream(&within).await.map(Response::new)
+    }
+
+    async fn load(
+        &self,
+        request: Request<pb::KeyspaceLoadRequest>,
+    ) -> Result<Response<pb::Keyspace>, Status> {
+        let pb::KeyspaceLoadRequest { name, cluster_id, piece } = request.into_inner();
+        let within = self.within(&name).await?;
+        if within.cluster_id().0 != cluster_id {
+            return Err(ApiError::KeyspaceNotFound.into());
+        }
+        let piece = decode_piece(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
+        let (group, is_last) = (within.group(), piece.end.is_some());
+        match self.phase(group) {
+            Phase::Loading => drop(within.propose(Command::Load(Box::new(piece))).await?),
+            // Its answer has got lost.
+            _ if is_last => {}
+            _ => return Err(ApiError::BadPiece.into()),
+        }
+        if is_last {
+            self.node.propose_root(RootCommand::KeyspaceLoaded { group }).await?;
+        }
+        Ok(Response::new(self.told(group)?))
+    }
+}
+
+fn limits_from_proto(limits: pb::KeyspaceLimits) -> Vec<(Limit, u64)> {
+    let all = [
+        (Limit::Keys, limits.keys),
+        (Limit::Leases, limits.leases),
+        (Limit::Watchers, limits.watchers),
+        (Limit::RequestsPerSecond, limits.requests_per_second),
+        (Limit::BytesPerSecond, limits.bytes_per_second),
+    ];
+    all.into_iter().filter_map(|(limit, most)| Some((limit, most?))).collect()
 }
 
 fn phase_to_proto(phase: Phase) -> pb::KeyspacePhase {
     match phase {
         Phase::Serving => pb::KeyspacePhase::Serving,
         Phase::Suspended => pb::KeyspacePhase::Suspended,
+        Phase::Loading => pb::KeyspacePhase::Loading,
         Phase::Deleted => pb::KeyspacePhase::Deleted,
     }
 }
@@ -132,6 +209,6 @@ fn phase_from_proto(phase: i32) -> Result<Phase, Status> {
         Ok(pb::KeyspacePhase::Serving) => Ok(Phase::Serving),
         Ok(pb::KeyspacePhase::Suspended) => Ok(Phase::Suspended),
         Ok(pb::KeyspacePhase::Deleted) => Ok(Phase::Deleted),
-        Err(_) => Err(Status::invalid_argument(format!("quorate: phase {phase} is unknown"))),
+        _ => Err(Status::invalid_argument(format!("quorate: phase {phase} cannot be asked for"))),
     }
 }

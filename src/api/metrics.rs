@@ -92,7 +92,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         .filter_map(|(group, within)| Some((&root.catalogue.groups.get(group)?.keyspace, within)))
         .collect();
     type Tells = fn(&KeyspaceInfo, &NodeHandle) -> u64;
-    let families: [(&str, &str, Tells); 8] = [
+    let families: [(&str, &str, Tells); 9] = [
         ("bytes", "What the keyspace takes of this member's store.", |_, within| {
             within.view().bytes()
         }),
@@ -101,6 +101,9 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         ("revision", "Its newest revision.", |_, within| within.view().revision().unsigned_abs()),
         ("watchers", "Who watches it here.", |_, within| within.watch_counts().watchers as u64),
         ("alarms", "Its active alarms.", |_, within| within.view().alarms(None).len() as u64),
+        ("refused_total", "Requests refused here for its limits.", |_, within| {
+            within.refused_count()
+        }),
         ("has_leader", "Whether it has a leader.", |_, within| u64::from(within.has_leader())),
         ("is_suspended", "Whether its clients are refused.", |info, _| {
             u64::from(info.phase != Phase::Serving)
@@ -108,7 +111,11 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     ];
     for (name, help, tells) in families {
         let name = format!("quorate_keyspace_{name}");
-        page.family(&name, Type::Gauge, help);
+        page.family(
+            &name,
+            if name.ends_with("_total") { Type::Counter } else { Type::Gauge },
+            help,
+        );
         for (info, within) in &rows {
             page.value(&name, &[("keyspace", &info.name)], tells(info, within));
         }

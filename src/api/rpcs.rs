@@ -59,6 +59,10 @@ pub struct Rpc {
 }
 
 impl Rpc {
+    /// Whether a keyspace's rates hold it up: who lists too much should not lose its leases for it.
+    pub fn is_paced(&self) -> bool {
+        !std::ptr::eq(self, &RPCS[KEEP_ALIVE])
+    }
     pub fn service(&self) -> &'static str {
         split(self.path).map_or("", |(service, _)| service)
     }
@@ -138,6 +142,8 @@ pub static RPCS: &[Rpc] = &[
     cluster(Access::Admin, "/quorate.Keyspaces/List"),
     cluster(Access::AdminNow, "/quorate.Keyspaces/Change"),
     cluster(Access::AdminNow, "/quorate.Keyspaces/Delete"),
+    Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Export") },
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Load"),
 ];
 
 /// The watch stream, whose messages its service counts.

@@ -49,20 +49,15 @@ pub async fn stream(node: &NodeHandle) -> Result<BoxStream<pb::SnapshotResponse>
         next: Some(make(node, SnapshotWriter::new(contents))),
         sent_bytes: 0,
         sum: PieceSum::default(),
-        spare_bytes: spare_bytes(node),
+        spare_bytes: node.spare_bytes(),
         _place: place,
     };
     Ok(pieces(node, rest, Patience::BACKUP, next))
 }
 
-fn spare_bytes(node: &NodeHandle) -> u64 {
-    let now = node.status();
-    now.db_bytes.saturating_sub(now.db_bytes_in_use)
-}
-
 async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::SnapshotResponse, Rest> {
     let Some(made) = rest.next.take() else { return Ok(None) };
-    let growth_bytes = spare_bytes(&node).saturating_sub(rest.spare_bytes);
+    let growth_bytes = node.spare_bytes().saturating_sub(rest.spare_bytes);
     if growth_bytes > GROWTH_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
             "quorate: the snapshot was taken too slowly: the store has grown by {} MB meanwhile",

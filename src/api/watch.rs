@@ -162,18 +162,19 @@ impl Session {
         }
     }
 
-    /// Whether the client may watch the range, as users and roles are now: what it watches
+    /// Whether the client may watch the range, as limits, users and roles are now: what it watches
     /// already goes on, as in etcd.
     async fn permits(&mut self, range: &KeyRange) -> Result<(), WatchFrame> {
         let node = &self.node;
-        if !node.auth_enabled() {
-            return Ok(());
-        }
         // No key is the first key there can be.
         let first =
             if range.key.is_empty() { Bytes::from_static(b"\0") } else { range.key.clone() };
         let range = KeyRange { key: first, end: range.end.clone() };
         let checked = async {
+            node.check_watchers()?;
+            if !node.auth_enabled() {
+                return Ok(());
+            }
             let caller = self.credentials.caller(node, &self.options).await?;
             node.auth().check_range(caller.as_ref(), Need::Read, &range)
         };

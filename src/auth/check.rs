@@ -142,6 +142,8 @@ impl AuthState {
             Command::Auth(_) | Command::Compact(_) => Ok(self.check_admin(caller)),
             // Any user may; the member that took it has checked that there is one.
             Command::LeaseGrant { .. } => Ok(Ok(())),
+            // Asked for in the default keyspace, by its root.
+            Command::Load(_) => Ok(Ok(())),
             Command::LeaseRevoke { leader: Some(_), .. }
             | Command::LeaseCheckpoint { .. }
             | Command::Alarm(_) => Ok(Ok(())),

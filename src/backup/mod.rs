@@ -28,6 +28,7 @@
 mod changes;
 mod contents;
 mod directory;
+mod pieces;
 mod reader;
 mod rows;
 mod status;
@@ -39,6 +40,7 @@ mod tests;
 pub use changes::{Change, Changes};
 pub use contents::Contents;
 pub use directory::EtcdDirectory;
+pub use pieces::Pieces;
 pub use reader::{Series, Snapshot, Source, Sum, open};
 pub use rows::revision_key;
 pub use status::Status;

@@ -4,13 +4,15 @@ use super::changes::Changes;
 use super::contents::{Contents, bucket_of};
 use super::rows::{self, KeyValueRow};
 use super::status::Status;
+use crate::auth::AuthState;
 use crate::bbolt;
 use crate::btree::{self, Store};
 use crate::codec::keyspace::decode_keyspace;
 use crate::codec::reader::Reader;
 use crate::io::{Disk, File, OpenMode};
-use crate::mvcc::{Import, ImportedState, Keyspace, LeaseInfo, NewRecord};
+use crate::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
 use crate::node::restore::{RestoreError, RestoreSource, StoreSource};
+use crate::types::load::Version;
 use crate::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError};
 use bytes::Bytes;
 use prost::Message;
@@ -72,7 +74,7 @@ pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<Source, RestoreError> {
     Ok(Source::Snapshot(snapshot))
 }
 
-fn damaged(error: StorageError) -> RestoreError {
+pub(super) fn damaged(error: StorageError) -> RestoreError {
     match error {
         StorageError::Corrupt { path, offset, expected, found } => RestoreError::SourceDamaged {
             file: path.display().to_string(),
@@ -192,6 +194,26 @@ impl Snapshot {
         Ok(revision.map_or(1, |(main, ..)| main))
     }
 
+    /// The compact revision, and whether the history still has what it is to remove.
+    pub(super) fn compaction(&self, group: GroupId) -> Result<(i64, bool), RestoreError> {
+        let meta = self.rows(&bucket_of(group, "meta"))?;
+        let finished = self.compacted(&meta, rows::FINISHED_COMPACT)?;
+        let scheduled = self.compacted(&meta, rows::SCHEDULED_COMPACT)?;
+        Ok((scheduled.max(finished), finished < scheduled))
+    }
+
+    pub(super) fn users(&self, group: GroupId) -> Result<AuthState, RestoreError> {
+        let rows = |name: &str| self.rows(&bucket_of(group, name));
+        let values = |name: &str| rows(name).map(|rows| rows.into_values().collect());
+        let auth = rows::to_auth(&rows("auth")?, values("authUsers")?, values("authRoles")?);
+        auth.ok_or_else(|| self.wrong("auth", "users and roles"))
+    }
+
+    pub(super) fn leases(&self, group: GroupId) -> Result<Vec<LeaseInfo>, RestoreError> {
+        let lease = |row| rows::to_lease(row).ok_or_else(|| self.wrong("lease", "a lease"));
+        self.rows(&bucket_of(group, "lease"))?.into_values().map(lease).collect()
+    }
+
     /// With what happened `after`, which is group 1's.
     fn import(
         &self,
@@ -200,9 +222,7 @@ impl Snapshot {
         after: After<'_>,
     ) -> Result<Keyspace, RestoreError> {
         let bucket = |name: &str| bucket_of(group, name);
-        let meta = self.rows(&bucket("meta"))?;
-        let finished = self.compacted(&meta, rows::FINISHED_COMPACT)?;
-        let compact_revision = self.compacted(&meta, rows::SCHEDULED_COMPACT)?.max(finished);
+        let (compact_revision, compaction_pending) = self.compaction(group)?;
         let mut import = Import::new(store, group, compact_revision);
         let mut revision = self.history(&bucket("key"), &mut import)?;
         let (mut heard_of, mut alive) = (Vec::new(), None);
@@ -216,19 +236,14 @@ impl Snapshot {
                     return Err(self.wrong("key", "every revision after it"));
                 }
                 for (key, value) in change.versions {
-                    self.version("key", &key, value, &mut import)?;
+                    import.push(&(&self.version("key", &key, value)?).into())?;
                 }
                 revision = change.revision;
             }
             heard_of.extend(changes.leases);
             alive = Some(changes.alive);
         }
-        let of = |name: &str| self.rows(&bucket(name)).map(|rows| rows.into_values().collect());
-        let auth = rows::to_auth(&self.rows(&bucket("auth"))?, of("authUsers")?, of("authRoles")?);
-        let mut leases = Vec::new();
-        for row in self.rows(&bucket("lease"))?.into_values() {
-            leases.push(rows::to_lease(row).ok_or_else(|| self.wrong("lease", "a lease"))?);
-        }
+        let mut leases = self.leases(group)?;
         let mut known: BTreeSet<LeaseId> = leases.iter().map(|lease| lease.id).collect();
         for (id, ttl_seconds) in heard_of {
             if known.insert(id) {
@@ -239,11 +254,11 @@ impl Snapshot {
         let alarms = self.rows(&bucket("alarm"))?.into_keys().filter_map(rows::to_alarm);
         let state = ImportedState {
             revision,
-            compaction_pending: finished < compact_revision,
+            compaction_pending,
             ended_leases: known.difference(&alive).copied().collect(),
             leases,
             alarms: alarms.collect(),
-            auth: auth.ok_or_else(|| self.wrong("auth", "users and roles"))?,
+            auth: self.users(group)?,
         };
         if compact_revision > revision {
             return Err(self.wrong("meta", "a compaction within the history"));
@@ -256,19 +271,20 @@ impl Snapshot {
         let mut cursor = self.reader.bucket(bucket.as_bytes()).map_err(damaged)?;
         let mut newest = 1;
         while let Some((key, value)) = cursor.next_entry().map_err(damaged)? {
-            newest = self.version(bucket, &key, value, import)?;
+            let version = self.version(bucket, &key, value)?;
+            import.push(&(&version).into())?;
+            newest = version.revision.main;
         }
         Ok(newest)
     }
 
-    /// Adds a version as the file has it. Returns its revision.
-    fn version(
+    /// A version as the file has it.
+    pub(super) fn version(
         &self,
         bucket: &str,
         key: &[u8],
         value: Bytes,
-        import: &mut Import,
-    ) -> Result<i64, RestoreError> {
+    ) -> Result<Version, RestoreError> {
         let found = rows::to_revision(key).zip(KeyValueRow::decode(value).ok());
         let Some(((main, sub, is_tombstone), row)) = found else {
             return Err(self.wrong(bucket, "a version of a key"));
@@ -280,15 +296,14 @@ impl Snapshot {
         if !is_sound {
             return Err(self.wrong(bucket, "a version's numbers"));
         }
-        import.push(&NewRecord {
+        Ok(Version {
             revision: Revision::new(main, sub),
             create: row.create_revision,
             version: row.version,
             lease: LeaseId(row.lease),
-            key: &row.key,
-            value: (!is_tombstone).then_some(&row.value[..]),
-        })?;
-        Ok(main)
+            key: row.key,
+            value: (!is_tombstone).then_some(row.value),
+        })
     }
 }
 

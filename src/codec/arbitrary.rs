@@ -1,12 +1,15 @@
 //! Strategies that make any value of the encoded types, for tests here and in other rooms.
 
 use super::variants::Numbered;
+use crate::types::Revision;
 use crate::types::auth::{AuthCommand, Caller, Permission, PermissionKind};
 use crate::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, AnyCommand, Command, CompactRequest, Compare,
     CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, RootCommand, SortOrder, SortTarget, TxnRequest,
 };
+use crate::types::keyspace::Limit;
+use crate::types::load::{End, Piece, Version};
 use crate::types::message::{Message, MessageBody, RejectHint, SnapshotMeta};
 use crate::types::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, Incarnation, KeyRange,
@@ -286,7 +289,26 @@ pub fn command() -> impl Strategy<Value = Command> {
             kind
         })),
         auth_command().prop_map(Command::Auth),
+        piece().prop_map(|piece| Command::Load(Box::new(piece))),
     ]
+}
+
+fn piece() -> impl Strategy<Value = Piece> {
+    let version = (any::<[i64; 4]>(), lease(), bytes(), option::of(bytes())).prop_map(
+        |([main, sub, create, version], lease, key, value)| Version {
+            revision: Revision { main, sub },
+            create,
+            version,
+            lease,
+            key,
+            value,
+        },
+    );
+    let end = (signed(), signed(), vec((bytes(), bytes()), 0..3)).prop_map(
+        |(compact_revision, skip_revisions, users)| End { compact_revision, skip_revisions, users },
+    );
+    (any::<u64>(), vec(version, 0..3), vec((lease(), signed()), 0..3), option::of(end))
+        .prop_map(|(number, versions, leases, end)| Piece { number, versions, leases, end })
 }
 
 fn phase() -> impl Strategy<Value = Phase> {
@@ -313,6 +335,11 @@ fn root_command() -> impl Strategy<Value = RootCommand> {
         (any::<u64>(), any::<bool>()).prop_map(|(id, only_deleted)| {
             RootCommand::DestroyKeyspace { group: GroupId(id), only_deleted }
         }),
+        (".{0,8}", any::<u64>())
+            .prop_map(|(name, quota_bytes)| RootCommand::CreateToLoad { name, quota_bytes }),
+        any::<u64>().prop_map(|id| RootCommand::KeyspaceLoaded { group: GroupId(id) }),
+        (any::<u64>(), vec((proptest::sample::select(Limit::ALL), any::<u64>()), 0..3))
+            .prop_map(|(id, limits)| RootCommand::LimitKeyspace { group: GroupId(id), limits }),
         ".{0,8}".prop_map(|target| RootCommand::SetDowngrade { target }),
     ]
 }

@@ -8,6 +8,7 @@
 //! checks again, because the bytes may come from a peer or a disk.
 
 use super::auth::{decode_auth, encode_auth};
+use super::load::{decode_piece, encode_piece};
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
 use super::varint::{put_bool, put_bytes, put_strings, put_varint, put_zigzag};
@@ -40,6 +41,10 @@ const SET_DOWNGRADE: u8 = 13;
 const CREATE_KEYSPACE: u8 = 14;
 const CHANGE_KEYSPACE: u8 = 15;
 const DESTROY_KEYSPACE: u8 = 16;
+const LIMIT_KEYSPACE: u8 = 17;
+const CREATE_TO_LOAD: u8 = 18;
+const LOAD: u8 = 19;
+const KEYSPACE_LOADED: u8 = 20;
 
 /// Who speaks of a lease.
 const NO_LEADER: u8 = 0;
@@ -153,6 +158,10 @@ fn encode_command(command: &Command, out: &mut BytesMut) {
             }
         }
         Command::Alarm(alarm) => encode_alarm(alarm, out),
+        Command::Load(piece) => {
+            out.put_u8(LOAD);
+            encode_piece(piece, out);
+        }
         Command::Auth(auth) => {
             out.put_u8(AUTH);
             encode_auth(auth, out);
@@ -213,6 +222,7 @@ fn decode_command(tag: u8, r: &mut Reader<'_>) -> Result<Option<Command>, Decode
             })?,
         },
         ALARM => Command::Alarm(decode_alarm(r)?),
+        LOAD => Command::Load(Box::new(decode_piece(r)?)),
         AUTH => Command::Auth(decode_auth(r)?),
         _ => return Ok(None),
     }))
@@ -231,6 +241,24 @@ fn encode_root(command: &RootCommand, out: &mut BytesMut) {
             out.put_u8(CREATE_KEYSPACE);
             put_bytes(out, name.as_bytes());
             put_varint(out, *quota_bytes);
+        }
+        RootCommand::CreateToLoad { name, quota_bytes } => {
+            out.put_u8(CREATE_TO_LOAD);
+            put_bytes(out, name.as_bytes());
+            put_varint(out, *quota_bytes);
+        }
+        RootCommand::KeyspaceLoaded { group } => {
+            out.put_u8(KEYSPACE_LOADED);
+            put_varint(out, group.0);
+        }
+        RootCommand::LimitKeyspace { group, limits } => {
+            out.put_u8(LIMIT_KEYSPACE);
+            put_varint(out, group.0);
+            put_varint(out, limits.len() as u64);
+            for (limit, most) in limits {
+                out.put_u8(limit.number());
+                put_varint(out, *most);
+            }
         }
         RootCommand::ChangeKeyspace { group, quota_bytes, phase } => {
             out.put_u8(CHANGE_KEYSPACE);
@@ -264,6 +292,17 @@ fn decode_root(tag: u8, r: &mut Reader<'_>) -> Result<Option<RootCommand>, Decod
         CREATE_KEYSPACE => RootCommand::CreateKeyspace {
             name: r.string("keyspace's name")?,
             quota_bytes: r.varint("quota")?,
+        },
+        CREATE_TO_LOAD => RootCommand::CreateToLoad {
+            name: r.string("keyspace's name")?,
+            quota_bytes: r.varint("quota")?,
+        },
+        KEYSPACE_LOADED => RootCommand::KeyspaceLoaded { group: GroupId(r.varint("group id")?) },
+        LIMIT_KEYSPACE => RootCommand::LimitKeyspace {
+            group: GroupId(r.varint("group id")?),
+            limits: r.list(2, "limits", |r| {
+                Ok((r.variant("limit", "a known limit")?, r.varint("its bound")?))
+            })?,
         },
         CHANGE_KEYSPACE => RootCommand::ChangeKeyspace {
             group: GroupId(r.varint("group id")?),

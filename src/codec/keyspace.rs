@@ -1,20 +1,25 @@
 //! What is agreed on about a keyspace.
 //!
-//! `name | quota varint | phase u8`
+//! `name | quota varint | phase u8 | limits, a varint each`
+//!
+//! It ends a row: limits that an older one does not have are none.
 
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
 use super::varint::{put_bytes, put_varint};
+use crate::types::keyspace::{Limit, Limits};
 use crate::types::{KeyspaceInfo, Phase};
 use bytes::{BufMut, BytesMut};
 
-numbered!(Phase { 0 => Serving, 1 => Suspended, 2 => Deleted });
+numbered!(Phase { 0 => Serving, 1 => Suspended, 2 => Deleted, 3 => Loading });
+numbered!(Limit { 0 => Keys, 1 => Leases, 2 => Watchers, 3 => RequestsPerSecond, 4 => BytesPerSecond });
 
 pub fn encode_keyspace(info: &KeyspaceInfo, out: &mut BytesMut) {
-    let KeyspaceInfo { name, quota_bytes, phase } = info;
+    let KeyspaceInfo { name, quota_bytes, phase, limits } = info;
     put_bytes(out, name.as_bytes());
     put_varint(out, *quota_bytes);
     out.put_u8(phase.number());
+    limits.0.iter().for_each(|most| put_varint(out, *most));
 }
 
 pub fn decode_keyspace(r: &mut Reader<'_>) -> Result<KeyspaceInfo, DecodeError> {
@@ -22,5 +27,16 @@ pub fn decode_keyspace(r: &mut Reader<'_>) -> Result<KeyspaceInfo, DecodeError> 
         name: r.string("keyspace's name")?,
         quota_bytes: r.varint("keyspace's quota")?,
         phase: r.variant("keyspace's phase", "a known phase")?,
+        limits: decode_limits(r)?,
     })
+}
+
+fn decode_limits(r: &mut Reader<'_>) -> Result<Limits, DecodeError> {
+    let mut limits = Limits::default();
+    for most in &mut limits.0 {
+        if r.remaining() > 0 {
+            *most = r.varint("keyspace's limit")?;
+        }
+    }
+    Ok(limits)
 }

@@ -20,6 +20,7 @@ pub mod checksum;
 pub mod command;
 pub mod frame;
 pub mod keyspace;
+pub mod load;
 pub mod member;
 pub mod raft;
 pub mod reader;

@@ -98,6 +98,8 @@ pub struct AppliedBatch {
     pub events: Vec<(i64, Vec<Event>)>,
     /// Whether these carry previous values (`Applier::want_prev_kv`).
     pub has_prev_kv: bool,
+    /// Revisions have come without events: watchers find them in the history.
+    pub has_leapt: bool,
     pub lease_changes: Vec<LeaseChange>,
     /// Leases among them that ended by themselves.
     pub leases_expired: u64,
@@ -314,6 +316,7 @@ impl Applier {
             term: state.meta.term,
             results: gathered.results,
             events: gathered.events,
+            has_leapt: gathered.has_leapt,
             has_prev_kv: state.keyspace.wants_prev_kv(),
             lease_changes: gathered.lease_changes,
             leases_expired: gathered.leases_expired,
@@ -406,6 +409,7 @@ struct Gathering {
     alarms_changed: bool,
     root_changed: bool,
     compacts: bool,
+    has_leapt: bool,
 }
 
 impl Gathering {
@@ -458,7 +462,8 @@ impl GroupState {
         batch.lease_changes.extend(applied.lease_changes);
         batch.tokens.extend(applied.tokens);
         batch.alarms_changed |= applied.alarm_changed;
-        if matches!(command, Command::Compact(_)) && applied.reply.is_ok() {
+        batch.has_leapt |= matches!(command, Command::Load(_));
+        if matches!(command, Command::Compact(_) | Command::Load(_)) && applied.reply.is_ok() {
             batch.compacts = true;
         }
         // The core refuses writes by the alarms it knows.
@@ -651,6 +656,7 @@ impl Applier {
         self.wanted = true;
         let mut batch = self.boot_batch(group)?;
         batch.replaced = Some(meta);
+        batch.has_leapt = true;
         // What was skipped may have taken tokens back, and the state does not say which.
         batch.tokens.push(TokenChange::AllGone);
         Ok(Some(batch))

@@ -15,6 +15,7 @@ use crate::codec::keyspace::{decode_keyspace, encode_keyspace};
 use crate::codec::reader::Reader;
 use crate::codec::varint::put_varint;
 use crate::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
+use crate::types::reply::RootReply;
 use crate::types::{ApiError, GroupId, KeyspaceInfo, NodeId, Phase, StorageError, limits};
 use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,14 +150,18 @@ impl RootState {
         tree: &mut Tree,
         name: String,
         quota_bytes: u64,
+        phase: Phase,
     ) -> Verdict<GroupId> {
         if !is_keyspace_name(&name) {
             return Ok(Err(ApiError::BadKeyspaceName));
         }
-        let keyspace = KeyspaceInfo { name, quota_bytes, phase: Phase::Serving };
+        let keyspace = KeyspaceInfo { name, quota_bytes, phase, ..KeyspaceInfo::default() };
         if let Some(group) = self.catalogue.find(&keyspace.name) {
             // Whoever asks twice, because the first answer got lost, has what was asked for.
-            let is_same = self.catalogue.groups[&group].keyspace == keyspace;
+            // Not so who loads: the pieces of two would be mixed.
+            let there = &self.catalogue.groups[&group].keyspace;
+            let is_same =
+                (there.quota_bytes, there.phase) == (quota_bytes, phase) && phase != Phase::Loading;
             return Ok(if is_same { Ok(group) } else { Err(ApiError::KeyspaceExists) });
         }
         if self.catalogue.groups.len() >= limits::GROUPS_MAX {
@@ -181,16 +186,13 @@ impl RootState {
         &mut self,
         tree: &mut Tree,
         group: GroupId,
-        quota_bytes: Option<u64>,
-        phase: Option<Phase>,
-    ) -> Verdict<()> {
+        change: impl FnOnce(&mut KeyspaceInfo),
+    ) -> Verdict<RootReply> {
         let Some(listed) = self.catalogue.groups.get_mut(&group) else {
             return Ok(Err(ApiError::KeyspaceNotFound));
         };
-        let keyspace = &mut Arc::make_mut(listed).keyspace;
-        keyspace.quota_bytes = quota_bytes.unwrap_or(keyspace.quota_bytes);
-        keyspace.phase = phase.unwrap_or(keyspace.phase);
-        self.catalogue.store(tree, group).map(Ok)
+        change(&mut Arc::make_mut(listed).keyspace);
+        self.catalogue.store(tree, group).map(|()| Ok(RootReply::Done))
     }
 
     pub(super) fn destroy_keyspace(
@@ -212,6 +214,7 @@ impl RootState {
 mod tests {
     use super::*;
     use crate::btree::{Store, TreeKind};
+    use crate::types::keyspace::{Limit, Limits};
     use crate::types::{Member, RootCommand};
 
     fn root() -> (RootState, Tree) {
@@ -239,10 +242,20 @@ mod tests {
         assert_eq!(run(create("a", 5)), Err(ApiError::KeyspaceExists), "it can be called back");
         run(change(Some(Phase::Suspended))).expect("changed");
         assert_eq!(run(destroy(true)), Err(ApiError::KeyspaceNotFound), "it was called back");
+        run(RootCommand::LimitKeyspace { group, limits: vec![(Limit::Leases, 9)] })
+            .expect("changed");
+        run(RootCommand::KeyspaceLoaded { group }).expect("it comes late, and changes nothing");
+        let to_load = || RootCommand::CreateToLoad { name: "b".to_string(), quota_bytes: 0 };
+        run(to_load()).expect("a new one");
+        assert_eq!(run(to_load()), Err(ApiError::KeyspaceExists));
         let loaded = RootState::load(&tree).expect("no disk").catalogue;
         assert_eq!(loaded, root.catalogue);
-        let expected =
-            KeyspaceInfo { name: "a".to_string(), quota_bytes: 5, phase: Phase::Suspended };
+        let expected = KeyspaceInfo {
+            name: "a".to_string(),
+            quota_bytes: 5,
+            phase: Phase::Suspended,
+            limits: Limits([0, 9, 0, 0, 0]),
+        };
         assert_eq!(loaded.listed()[&group], expected);
         root.run(&mut tree, destroy(false)).expect("no disk").expect("it is there");
         assert!(root.catalogue.is_destroyed(group) && root.catalogue.find("a").is_none());
@@ -256,5 +269,8 @@ mod tests {
         let listed = &catalogue.groups[&GroupId(7)];
         assert_eq!(listed.born, BTreeSet::from([NodeId(1), NodeId(3)]));
         assert_eq!(listed.keyspace, unnamed(GroupId(7)));
+        let unlimited = Bytes::from_static(&[1, 1, 1, b'a', 5, 1]);
+        catalogue.load_row(GROUP, 8, &unlimited).expect("a row from before there were limits");
+        assert_eq!(catalogue.listed()[&GroupId(8)].limits, Limits::default());
     }
 }

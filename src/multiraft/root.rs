@@ -23,7 +23,7 @@ use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
 use crate::types::reply::RootReply;
 use crate::types::{
-    ApiError, ConfChange, ConfState, Incarnation, Member, NodeId, RequestId, RootCommand,
+    ApiError, ConfChange, ConfState, Incarnation, Member, NodeId, Phase, RequestId, RootCommand,
     StorageError,
 };
 use bytes::{Bytes, BytesMut};
@@ -286,11 +286,29 @@ impl RootState {
             RootCommand::PublishMember { id, name, client_urls, incarnation } => {
                 self.publish(tree, id, name, client_urls, incarnation)?.map(|()| RootReply::Done)
             }
-            RootCommand::CreateKeyspace { name, quota_bytes } => {
-                self.create_keyspace(tree, name, quota_bytes)?.map(RootReply::Keyspace)
+            RootCommand::CreateKeyspace { name, quota_bytes } => self
+                .create_keyspace(tree, name, quota_bytes, Phase::Serving)?
+                .map(RootReply::Keyspace),
+            RootCommand::CreateToLoad { name, quota_bytes } => self
+                .create_keyspace(tree, name, quota_bytes, Phase::Loading)?
+                .map(RootReply::Keyspace),
+            RootCommand::KeyspaceLoaded { group } => {
+                self.change_keyspace(tree, group, |keyspace| {
+                    if keyspace.phase == Phase::Loading {
+                        keyspace.phase = Phase::Serving;
+                    }
+                })?
+            }
+            RootCommand::LimitKeyspace { group, limits } => {
+                self.change_keyspace(tree, group, |keyspace| {
+                    limits.into_iter().for_each(|(limit, most)| keyspace.limits.set(limit, most));
+                })?
             }
             RootCommand::ChangeKeyspace { group, quota_bytes, phase } => {
-                self.change_keyspace(tree, group, quota_bytes, phase)?.map(|()| RootReply::Done)
+                self.change_keyspace(tree, group, |keyspace| {
+                    keyspace.quota_bytes = quota_bytes.unwrap_or(keyspace.quota_bytes);
+                    keyspace.phase = phase.unwrap_or(keyspace.phase);
+                })?
             }
             RootCommand::DestroyKeyspace { group, only_deleted } => {
                 self.destroy_keyspace(tree, group, only_deleted)?.map(|()| RootReply::Done)

@@ -180,6 +180,10 @@ impl<'a> Write<'a> {
                 Reply::LeaseCheckpoint
             }
             Command::Alarm(request) => Reply::Alarm(self.alarm(request)?),
+            Command::Load(piece) => {
+                self.load(piece, at)?;
+                Reply::Load
+            }
             Command::Auth(command) => self.auth(command, at.index)?,
         })
     }
@@ -238,16 +242,26 @@ impl<'a> Write<'a> {
             }
             _ => None,
         };
+        let record = self.store_record(old, new)?;
+        self.sub += 1;
+        self.events.push(event_of(&record, prev_kv));
+        Ok(())
+    }
+
+    /// The same at whatever revision it has, and without an event.
+    pub fn store_record(
+        &mut self,
+        old: Option<&Record>,
+        new: &NewRecord<'_>,
+    ) -> Result<Record, StorageError> {
         let keyspace = &mut *self.keyspace;
         let record = Record::encode(new, old, keyspace.state.compact_revision);
-        let live = !record.tombstone();
+        let live = record.is_live();
         keyspace.by_rev.put(&revision_key(record.revision), record.raw().clone(), live)?;
         keyspace.by_key.put(new.key, record.head(), live)?;
         keyspace.changes += 1;
-        self.sub += 1;
         self.digest.change(&record);
-        self.events.push(event_of(&record, prev_kv));
-        Ok(())
+        Ok(record)
     }
 }
 

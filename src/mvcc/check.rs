@@ -47,6 +47,10 @@ pub fn quota_cost(command: &Command) -> u64 {
     match command {
         Command::Put(request) => put_cost(request),
         Command::LeaseGrant { .. } => 64,
+        Command::Load(piece) => {
+            let versions = piece.versions.iter().map(|version| version.cost_bytes());
+            (versions.sum::<usize>() + 64 * piece.leases.len()) as u64
+        }
         Command::Txn(txn) => txn_cost(txn),
         _ => 0,
     }

@@ -184,6 +184,7 @@ impl Digest {
                     });
                 }
             }
+            Ok(Reply::Load) => self.number(14),
             Ok(Reply::Auth) => self.number(12),
             Ok(Reply::Authenticated { auth_revision, .. }) => {
                 self.number(13);

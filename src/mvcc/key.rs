@@ -15,6 +15,8 @@ use crate::types::{KeyRange, LeaseId, NodeId, Revision};
 use std::ops::Bound;
 
 pub(super) const META_STATE: &[u8] = b"s";
+/// The number of the next piece, in a keyspace that was loaded.
+pub(super) const META_LOADED: &[u8] = b"l";
 pub(super) const META_ALARM: u8 = b'a';
 pub(super) const META_AUTH: u8 = b'u';
 

@@ -117,6 +117,8 @@ pub struct Keyspace {
     pub(super) alarms: Arc<Alarms>,
     pub(super) auth: Arc<AuthState>,
     pub(super) pins: Arc<Pins>,
+    /// Of a backup (`load`).
+    pub(super) next_piece: u64,
     /// Whether events carry previous values.
     pub(super) want_prev_kv: bool,
     /// What the background compaction is at.
@@ -158,6 +160,7 @@ impl Keyspace {
             alarms: Arc::default(),
             auth: Arc::default(),
             pins: Arc::default(),
+            next_piece: 0,
             want_prev_kv: true,
             round: None,
             changes: 0,
@@ -212,6 +215,7 @@ impl Keyspace {
         }
         let auth = AuthState::load(rows).map_err(|error| bad(error.what, "other bytes"))?;
         self.auth = Arc::new(auth);
+        self.next_piece = self.stored_next_piece()?;
         Ok(())
     }
 

@@ -72,6 +72,7 @@ mod import;
 mod key;
 mod keyspace;
 mod lease;
+mod load;
 mod put;
 mod range;
 mod reading;

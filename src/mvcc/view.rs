@@ -8,9 +8,9 @@ use super::reading::{RangeRead, Source};
 use super::txn::TxnRead;
 use crate::auth::AuthState;
 use crate::btree::View;
-use crate::types::command::{AlarmKind, RangeRequest, TxnRequest};
+use crate::types::command::{AlarmKind, Command, RangeRequest, RequestOp, TxnRequest};
 use crate::types::reply::RangeReply;
-use crate::types::{ApiError, NodeId};
+use crate::types::{ApiError, NodeId, StorageError};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -80,6 +80,7 @@ struct Inner {
     pins: Arc<Pins>,
     changes: u64,
     compaction_pending: bool,
+    is_half_loaded: bool,
     bytes: u64,
 }
 
@@ -94,6 +95,7 @@ impl KeyspaceView {
             pins: Arc::clone(&keyspace.pins),
             changes: keyspace.changes,
             compaction_pending: keyspace.compaction_pending(),
+            is_half_loaded: keyspace.is_half_loaded(),
             bytes: keyspace.bytes(),
         }))
     }
@@ -102,6 +104,7 @@ impl KeyspaceView {
     pub fn emptied(&self) -> KeyspaceView {
         let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
         KeyspaceView(Arc::new(Inner {
+            is_half_loaded: false,
             reads: Reads {
                 by_key: reads.by_key.emptied(),
                 by_rev: reads.by_rev.emptied(),
@@ -116,6 +119,31 @@ impl KeyspaceView {
             compaction_pending: false,
             bytes: 0,
         }))
+    }
+
+    /// Whether it has a part of a backup: maybe half a revision, and no users yet. That is for nobody to see.
+    pub fn is_half_loaded(&self) -> bool {
+        self.0.is_half_loaded
+    }
+
+    /// Whether the command has a put, in whichever branch, of a key that is not there.
+    pub fn may_add_key(&self, command: &Command) -> Result<bool, StorageError> {
+        let is_new = |key: &[u8]| Ok(!self.reads().by_key.get(key)?.is_some_and(|item| item.live));
+        let mut txns = match command {
+            Command::Put(put) => return is_new(&put.key),
+            Command::Txn(txn) => vec![txn],
+            _ => Vec::new(),
+        };
+        while let Some(txn) = txns.pop() {
+            for op in txn.success.iter().chain(&txn.failure) {
+                match op {
+                    RequestOp::Put(put) if is_new(&put.key)? => return Ok(true),
+                    RequestOp::Txn(nested) => txns.push(nested),
+                    _ => {}
+                }
+            }
+        }
+        Ok(false)
     }
 
     pub(super) fn reads(&self) -> &Reads {
@@ -168,6 +196,9 @@ impl KeyspaceView {
 
     /// Keeps the root for the pages of a list to come.
     pub(super) fn pin(&self) {
+        if self.is_half_loaded() {
+            return;
+        }
         self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);
     }
 

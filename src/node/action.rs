@@ -74,6 +74,11 @@ pub enum Action {
         group: GroupId,
         token: Token,
     },
+    /// The same, also while clients are refused.
+    ReadInAnyPhase {
+        group: GroupId,
+        token: Token,
+    },
     KeepAlive {
         group: GroupId,
         token: Token,

@@ -213,7 +213,10 @@ impl Core {
                 self.propose(group, token, Some(caller), command);
             }
             Action::ProposeRoot { token, command } => self.propose_root(token, command),
-            Action::Read { group, token } => self.read(group, token),
+            Action::Read { group, token } => self.read(group, token, self.check_served(group)),
+            Action::ReadInAnyPhase { group, token } => {
+                self.read(group, token, self.check_known(group))
+            }
             Action::KeepAlive { group, token, lease } => self.ask_lease(group, token, lease, true),
             Action::LeaseTtl { group, token, lease } => self.ask_lease(group, token, lease, false),
             Action::Transfer { group, token, to } => self.transfer(group, token, to),
@@ -458,6 +461,9 @@ impl Core {
     /// Shortens the history, where the operator asked for it.
     fn compact_history(&mut self, group: GroupId) {
         let Some(retention) = self.config.auto_compaction else { return };
+        if self.root.catalogue.phase(group) == Phase::Loading {
+            return;
+        }
         let now = self.now_ms;
         let entry = self.group_mut(group);
         let (revision, compacted, leads) = (entry.revision, entry.compacted, entry.leads());

@@ -105,8 +105,8 @@ pub struct Events {
     /// The newest revision.
     pub revision: i64,
     pub has_prev_kv: bool,
-    /// The state has been replaced: nobody knows what happened in between.
-    pub is_replaced: bool,
+    /// The state has been replaced or loaded: the events do not say all that has happened.
+    pub has_leapt: bool,
 }
 
 #[derive(Debug)]
@@ -179,7 +179,7 @@ pub fn publish(mut batch: Box<AppliedBatch>) -> Vec<Effect> {
                 events: std::mem::take(&mut batch.events),
                 revision: batch.revision,
                 has_prev_kv: batch.has_prev_kv,
-                is_replaced: batch.replaced.is_some(),
+                has_leapt: batch.has_leapt,
             },
         },
     ];

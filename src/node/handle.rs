@@ -9,6 +9,7 @@
 use super::action::{Action, Answer, Token};
 use super::membership::MembershipChange;
 use super::metrics::Page;
+use super::share::Share;
 use super::shared::{Ended, GroupSlot, Shared, lock};
 use super::telling::Teller;
 use super::watching::{Bell, WatchStream};
@@ -81,7 +82,7 @@ pub struct LeaseTtl {
 pub struct NodeHandle {
     pub(super) shared: Arc<Shared>,
     /// Of the keyspace that is asked.
-    slot: Arc<GroupSlot>,
+    pub(super) slot: Arc<GroupSlot>,
     /// Of the thread that this one is for.
     bell: Option<Arc<Bell>>,
 }
@@ -120,6 +121,14 @@ impl NodeHandle {
         let slots = self.shared.slots().into_iter().filter(|slot| slot.group != GroupId::ROOT);
         slots.map(|slot| (slot.group, NodeHandle { slot, ..self.clone() }))
     }
+    pub(super) fn share(&self) -> Option<&Share> {
+        self.slot.share.as_ref()
+    }
+    /// What the store's file has beyond the data of all keyspaces.
+    pub fn spare_bytes(&self) -> u64 {
+        let pressure = *lock(&self.shared.pressure);
+        pressure.file_bytes.saturating_sub(pressure.in_use_bytes)
+    }
     pub fn group(&self) -> GroupId {
         self.slot.group
     }
@@ -136,9 +145,12 @@ impl NodeHandle {
         if !self.slot.is_closed() {
             return Ok(());
         }
-        match self.root().catalogue.phase(self.slot.group) {
-            Phase::Suspended => Err(ApiError::KeyspaceSuspended),
-            Phase::Serving | Phase::Deleted => Err(ApiError::KeyspaceNotFound),
+        let root = self.root();
+        match root.catalogue.groups.get(&self.slot.group).map(|listed| listed.keyspace.phase) {
+            Some(Phase::Suspended) => Err(ApiError::KeyspaceSuspended),
+            // Elsewhere it is served already.
+            Some(Phase::Loading | Phase::Serving) => Err(ApiError::KeyspaceLoading),
+            Some(Phase::Deleted) | None => Err(ApiError::KeyspaceNotFound),
         }
     }
     /// Wakes the thread's watch streams, for as long as it runs.
@@ -219,6 +231,12 @@ impl NodeHandle {
     /// Queues `action` and waits for its answer. A full queue refuses at once.
     async fn ask(&self, action: impl FnOnce(Token) -> Action) -> Result<Answer, ApiError> {
         let shared = &*self.shared;
+        let _place = match self.share() {
+            Some(share) => Some(
+                share.asking.try_acquire().map_err(|_| share.refuse(ApiError::TooManyRequests))?,
+            ),
+            None => None,
+        };
         let (token, answer) = shared.waiters.register();
         let mut asked = Asked { shared, token, answered: false };
         // Registered first, so that an end of the member in between is seen by one of the two.
@@ -246,6 +264,7 @@ impl NodeHandle {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<Committed, ApiError> {
+        self.check_share(&command)?;
         let group = self.slot.group;
         let action = |token| match caller {
             Some(caller) => Action::ProposeAs { group, token, caller, command },
@@ -296,6 +315,12 @@ impl NodeHandle {
         let outcome = self.ask(|token| Action::Read { group, token }).await.map(drop);
         self.shared.metrics.read_index(clock.now() - asked, outcome.is_ok());
         outcome
+    }
+
+    /// The same for whoever looks after the keyspace, served or not.
+    pub async fn read_barrier_in_any_phase(&self) -> Result<(), ApiError> {
+        let group = self.slot.group;
+        self.ask(|token| Action::ReadInAnyPhase { group, token }).await.map(drop)
     }
 
     /// The newest applied state.

@@ -43,6 +43,7 @@ mod requests;
 pub mod rest;
 pub mod restore;
 pub mod rewrite;
+pub mod share;
 pub mod shared;
 pub mod shell;
 pub mod start;

@@ -143,6 +143,7 @@ pub fn changes_data(command: &Command) -> bool {
         Command::Put(_)
         | Command::DeleteRange(_)
         | Command::Compact(_)
+        | Command::Load(_)
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. } => true,
         Command::Txn(txn) => has_write(&txn.success) || has_write(&txn.failure),

@@ -107,8 +107,10 @@ impl Core {
         (cost, refused): (u64, Option<ApiError>),
     ) {
         let id = RequestId { origin: self.config.origin, seq: token.0 };
+        // What was the largest put has a little more around it; gRPC has bounded that.
+        let loads = matches!(command, AnyCommand::Keyspace(Command::Load(_)));
         let data = encode_proposal(&Proposal { id, caller, command });
-        if data.len() > self.config.request_bytes_max {
+        if data.len() > self.config.request_bytes_max && !loads {
             return self.reply(token, Err(ApiError::RequestTooLarge));
         }
         if let Some(error) = refused {
@@ -127,7 +129,9 @@ impl Core {
 
     /// What is refused before it costs anything; a lease gets its id and its shortest time.
     fn prepare_proposal(&mut self, group: GroupId, command: &mut Command) -> Result<(), ApiError> {
-        self.check_open_for_writes(group)?;
+        let loads = matches!(command, Command::Load(_)) && self.groups.contains_key(&group);
+        // No client of the keyspace has asked for that, but one of the default keyspace.
+        self.check_open_for_writes(if loads { GroupId::ROOT } else { group })?;
         if let Command::LeaseGrant { id, ttl_seconds } = command {
             *ttl_seconds = (*ttl_seconds).max(self.config.ttl_seconds_min());
             while id.is_none() {
@@ -172,14 +176,17 @@ impl Core {
         Ok(())
     }
 
+    pub(super) fn check_known(&self, group: GroupId) -> Result<(), ApiError> {
+        self.groups.get(&group).map(drop).ok_or(ApiError::KeyspaceNotFound)
+    }
+
     /// Whether clients are served in the group's keyspace.
-    fn check_served(&self, group: GroupId) -> Result<(), ApiError> {
-        if !self.groups.contains_key(&group) {
-            return Err(ApiError::KeyspaceNotFound);
-        }
+    pub(super) fn check_served(&self, group: GroupId) -> Result<(), ApiError> {
+        self.check_known(group)?;
         match self.root.catalogue.phase(group) {
             Phase::Serving => Ok(()),
             Phase::Suspended => Err(ApiError::KeyspaceSuspended),
+            Phase::Loading => Err(ApiError::KeyspaceLoading),
             Phase::Deleted => Err(ApiError::KeyspaceNotFound),
         }
     }
@@ -453,12 +460,12 @@ impl Core {
         if connected { ApiError::Timeout } else { ApiError::TimeoutConnectionLost }
     }
 
-    pub(super) fn read(&mut self, group: GroupId, token: Token) {
+    pub(super) fn read(&mut self, group: GroupId, token: Token, allowed: Result<(), ApiError>) {
         if self.is_leaving() {
             return self.reply(token, Err(ApiError::Stopped));
         }
         let (start_ms, deadline_ms) = (self.now_ms, self.now_ms + self.config.request_ms());
-        if let Err(error) = self.check_served(group) {
+        if let Err(error) = allowed {
             return self.reply(token, Err(error));
         }
         let entry = self.group_mut(group);

@@ -9,6 +9,7 @@ use super::lanes::Lanes;
 use super::mailbox::Mailbox;
 use super::membership::keyspace_id;
 use super::metrics::Metrics;
+use super::share::Share;
 use super::streams::Streams;
 use super::telling::{Expected, Teller};
 use super::tokens::Tokens;
@@ -37,13 +38,16 @@ pub struct GroupSlot {
     /// What clients of the keyspace are told.
     pub cluster: ClusterId,
     /// Clients are not served: the keyspace is suspended or gone.
-    pub is_closed: AtomicBool,
+    is_closed: AtomicBool,
+    /// Nor are they while this member lags behind the end of a load, whatever group 1 says.
+    is_half_loaded: AtomicBool,
     /// The newest applied state: what serializable reads see.
     pub view: Mutex<KeyspaceView>,
     pub watches: Mutex<WatchRoom>,
     pub tokens: Mutex<Tokens>,
     /// See `Shared::computing`.
     pub computing: Semaphore,
+    pub share: Option<Share>,
     pub term: AtomicU64,
     /// 0 without a leader.
     pub leader: AtomicU64,
@@ -66,10 +70,12 @@ impl GroupSlot {
             group,
             cluster: keyspace_id(shared.cluster, group),
             is_closed: AtomicBool::new(false),
+            is_half_loaded: AtomicBool::new(false),
             tokens: Mutex::new(Tokens::new(shared.limits.token_ttl_ms)),
             computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
             watches: Mutex::new(WatchRoom::new(view.revision(), shared.progress_interval_ms)),
             view: Mutex::new(view),
+            share: (group != GroupId::ROOT).then(Share::default),
             term: AtomicU64::new(0),
             leader: AtomicU64::new(0),
             commit: AtomicU64::new(0),
@@ -93,7 +99,7 @@ impl GroupSlot {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
     pub fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Acquire)
+        self.is_closed.load(Ordering::Acquire) || self.is_half_loaded.load(Ordering::Acquire)
     }
     /// Streams look at it when they are woken.
     fn close(&self, is_closed: bool) {
@@ -302,9 +308,12 @@ impl Shared {
             self.change_slots(|slots| slots.insert(group, slot.clone()));
             slot
         });
-        let is_enabled = view.auth().is_enabled();
+        let (is_enabled, is_half_loaded) = (view.auth().is_enabled(), view.is_half_loaded());
+        // Closed before it can be seen, and opened after its users count.
+        slot.is_half_loaded.fetch_or(is_half_loaded, Ordering::AcqRel);
         *lock(&slot.view) = view;
         slot.auth_enabled.store(is_enabled, Ordering::Release);
+        slot.is_half_loaded.store(is_half_loaded, Ordering::Release);
         slot.applied.store(applied.0, Ordering::Release);
     }
 
@@ -320,7 +329,12 @@ impl Shared {
             *view = view.emptied();
         }
         for slot in self.slots() {
-            slot.close(root.catalogue.phase(slot.group) != Phase::Serving);
+            if let (Some(share), Some(listed)) =
+                (&slot.share, root.catalogue.groups.get(&slot.group))
+            {
+                share.set_limits(&listed.keyspace.limits);
+                slot.close(listed.keyspace.phase != Phase::Serving);
+            }
         }
         *lock(&self.root) = root;
     }

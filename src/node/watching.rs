@@ -83,6 +83,9 @@ impl WatchRoom {
     pub fn revision(&self) -> i64 {
         self.hub.revision()
     }
+    pub fn watcher_count(&self) -> usize {
+        self.hub.watcher_count()
+    }
     pub fn counts(&self) -> HubCounts {
         self.hub.counts()
     }
@@ -136,8 +139,8 @@ impl WatchRoom {
 
     /// Hands on what has happened. `ready` says who is to be woken for it.
     pub fn publish(&mut self, new: Events) {
-        if new.is_replaced {
-            self.hub.jump(new.revision);
+        if new.has_leapt {
+            return self.hub.jump(new.revision);
         }
         for (_, events) in new.events {
             self.hub.publish(events, new.has_prev_kv);

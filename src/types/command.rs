@@ -6,7 +6,9 @@
 
 use super::auth::{AuthCommand, Caller};
 use super::ids::{GroupId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Term};
+use super::keyspace::Limit;
 use super::keyspace::Phase;
+use super::load::Piece;
 use super::range::KeyRange;
 use bytes::Bytes;
 
@@ -82,6 +84,7 @@ pub enum Command {
     },
     Alarm(AlarmRequest),
     Auth(AuthCommand),
+    Load(Box<Piece>),
 }
 
 impl Command {
@@ -95,6 +98,7 @@ impl Command {
             Command::LeaseRevoke { .. } => "LeaseRevoke",
             Command::LeaseCheckpoint { .. } => "LeaseCheckpoint",
             Command::Alarm(_) => "Alarm",
+            Command::Load(_) => "Load",
             Command::Auth(command) => command.name(),
         }
     }
@@ -105,12 +109,37 @@ impl Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RootCommand {
     /// A member tells its name, client URLs and data directory.
-    PublishMember { id: NodeId, name: String, client_urls: Vec<String>, incarnation: Incarnation },
+    PublishMember {
+        id: NodeId,
+        name: String,
+        client_urls: Vec<String>,
+        incarnation: Incarnation,
+    },
     /// A further keyspace, whose group gets the next id ever. Where one of the name is there with the same
     /// quota, nothing happens.
-    CreateKeyspace { name: String, quota_bytes: u64 },
+    CreateKeyspace {
+        name: String,
+        quota_bytes: u64,
+    },
+    /// The same in `Phase::Loading`, and only where there is none of the name.
+    CreateToLoad {
+        name: String,
+        quota_bytes: u64,
+    },
+    /// It is served from now on, if it was being loaded.
+    KeyspaceLoaded {
+        group: GroupId,
+    },
+    LimitKeyspace {
+        group: GroupId,
+        limits: Vec<(Limit, u64)>,
+    },
     /// What is not named stays as it is.
-    ChangeKeyspace { group: GroupId, quota_bytes: Option<u64>, phase: Option<Phase> },
+    ChangeKeyspace {
+        group: GroupId,
+        quota_bytes: Option<u64>,
+        phase: Option<Phase>,
+    },
     /// A keyspace and all that is in it goes away, on every node.
     DestroyKeyspace {
         group: GroupId,
@@ -118,7 +147,9 @@ pub enum RootCommand {
         only_deleted: bool,
     },
     /// The version that the cluster is told to go down to; empty ends that.
-    SetDowngrade { target: String },
+    SetDowngrade {
+        target: String,
+    },
 }
 
 impl RootCommand {
@@ -126,6 +157,9 @@ impl RootCommand {
         match self {
             RootCommand::PublishMember { .. } => "ClusterMemberAttrSet",
             RootCommand::CreateKeyspace { .. } => "CreateKeyspace",
+            RootCommand::CreateToLoad { .. } => "CreateToLoad",
+            RootCommand::KeyspaceLoaded { .. } => "KeyspaceLoaded",
+            RootCommand::LimitKeyspace { .. } => "LimitKeyspace",
             RootCommand::ChangeKeyspace { .. } => "ChangeKeyspace",
             RootCommand::DestroyKeyspace { .. } => "DestroyKeyspace",
             RootCommand::SetDowngrade { .. } => "DowngradeInfoSet",

@@ -82,6 +82,12 @@ pub enum ApiError {
     TooManyKeyspaces,
     /// Asked within a keyspace that is not the default one.
     OnlyInDefaultKeyspace,
+    KeyspaceLoading,
+    /// Of a backup that is loaded: it is not the next one, or no keyspace can have held it.
+    BadPiece,
+    TooManyKeys,
+    TooManyLeases,
+    TooManyWatchers,
 }
 
 /// A fault of the disk or of a file's contents. The member that meets one stops.

@@ -15,6 +15,32 @@ pub enum Phase {
     Suspended,
     /// The same, and after a time of grace it goes. Until then it can be called back.
     Deleted,
+    /// It is being filled from a backup. Clients are refused, and it goes on to be served or not at all.
+    Loading,
+}
+
+/// What a keyspace can be limited in, besides the bytes that it holds (`node::share`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    Keys,
+    Leases,
+    Watchers,
+    RequestsPerSecond,
+    /// Of what is written, and of answers and events.
+    BytesPerSecond,
+}
+
+/// One number for each `Limit`, in its order; 0 is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits(pub [u64; 5]);
+
+impl Limits {
+    pub fn of(&self, limit: Limit) -> Option<u64> {
+        Some(self.0[limit as usize]).filter(|most| *most > 0)
+    }
+    pub fn set(&mut self, limit: Limit, most: u64) {
+        self.0[limit as usize] = most;
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +50,7 @@ pub struct KeyspaceInfo {
     /// What it may take in each member's store; 0 is as much as the member has.
     pub quota_bytes: u64,
     pub phase: Phase,
+    pub limits: Limits,
 }
 
 /// Whether a keyspace can be called so: by small letters, digits and hyphens between them, as a part of a

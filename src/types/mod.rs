@@ -13,6 +13,7 @@ pub mod error;
 pub mod ids;
 pub mod keyspace;
 pub mod limits;
+pub mod load;
 pub mod map;
 pub mod member;
 pub mod message;

@@ -108,6 +108,7 @@ pub enum Reply {
     },
     LeaseRevoke,
     LeaseCheckpoint,
+    Load,
     Alarm(Vec<(NodeId, AlarmKind)>),
     /// Users or roles were changed.
     Auth,

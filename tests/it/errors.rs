@@ -32,6 +32,11 @@ const ELSEWHERE: &[(ApiError, &str)] = &[
     (ApiError::TimeoutLeaderTransfer, "the successor would have to die at the right moment"),
     (ApiError::MemberIdExists, "ids come from URLs and the time; node/tests/stories.rs"),
     (ApiError::TooManyKeyspaces, "there would have to be thousands"),
+    (ApiError::KeyspaceLoading, "tests/it/keyspaces.rs"),
+    (ApiError::BadPiece, "tests/it/keyspaces.rs"),
+    (ApiError::TooManyKeys, "tests/it/keyspaces.rs"),
+    (ApiError::TooManyLeases, "tests/it/keyspaces.rs"),
+    (ApiError::TooManyWatchers, "tests/it/keyspaces.rs"),
     (ApiError::AuthOldRevision, "tests/it/auth.rs: a signed token after a change of users"),
 ];
 
@@ -72,7 +77,7 @@ async fn every_row_is_met_on_the_wire_or_argued_away() {
 async fn keyspaces(met: &mut Met, channel: &Channel) {
     let mut client = KeyspacesClient::new(channel.clone());
     for (name, quota_bytes) in [("No name", 0), ("a", 0), ("a", 1)] {
-        let create = KeyspaceCreateRequest { name: name.to_string(), quota_bytes };
+        let create = KeyspaceCreateRequest { name: name.to_string(), quota_bytes, to_load: false };
         note(met, client.create(create).await);
     }
     let within = |name: &'static str| {
@@ -86,7 +91,7 @@ async fn keyspaces(met: &mut Met, channel: &Channel) {
     list.metadata_mut().insert("quorate-keyspace", MetadataValue::from_static("a"));
     note(met, client.list(list).await);
     let (name, phase) = ("a".to_string(), Some(KeyspacePhase::Suspended as i32));
-    let suspend = KeyspaceChangeRequest { name, phase, quota_bytes: None };
+    let suspend = KeyspaceChangeRequest { name, phase, ..Default::default() };
     client.change(suspend).await.expect("it is there");
     note(met, within("a").put(put("k")).await);
 }

@@ -2,6 +2,7 @@
 
 use crate::certificates::{Authority, Subject, connect_as, request};
 use crate::harness::{Cluster, Member, Ran, free_port, http_get, tools, wait_serving};
+use quorate::api::proto::etcdserverpb as pb;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::Command;
@@ -359,4 +360,111 @@ fn restored(dir: &Path, name: &str) -> Member {
     member.start();
     wait_serving(&member.client(), Duration::from_secs(60)).expect("it serves");
     member
+}
+
+#[tokio::test]
+async fn limits_hold_for_one_keyspace_and_over_a_restart() {
+    let mut cluster = Cluster::start("keyspace-limits", 1, &[]);
+    let member = &mut cluster.members[0];
+    ok(member, &["keyspace", "create", "a"]);
+    ok(member, &["keyspace", "create", "b"]);
+    ok(member, &["keyspace", "limit", "a", "--keys=1", "--leases=1"]);
+    ok(member, &["keyspace", "limit", "a", "--watchers=1"]);
+    member.kill();
+    member.start();
+    assert_eq!(row(member, "a")[7], "keys=1 leases=1 watchers=1");
+    for keyspace in ["--keyspace=a", "--keyspace=b", "--keyspace=b"] {
+        ok(member, &[keyspace, "put", "k", "v"]);
+        ok(member, &[keyspace, "lease", "grant", "600"]);
+    }
+    ok(member, &["--keyspace=a", "put", "k", &"v".repeat(100_000)]);
+    ctl(member, &["--keyspace=a", "put", "l", "v"]).fails("as many keys as it may");
+    ctl(member, &["--keyspace=a", "lease", "grant", "9"]).fails("as many leases as it may");
+
+    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let mut two =
+        tonic::Request::new(tokio_stream::iter(vec![pb::WatchRequest { request_union }; 2]));
+    two.metadata_mut().insert("quorate-keyspace", "a".parse().unwrap());
+    let mut client = pb::watch_client::WatchClient::new(crate::harness::channel(&member.client()));
+    let mut told = client.watch(two).await.unwrap().into_inner();
+    assert!(!told.message().await.unwrap().unwrap().canceled);
+    let second = told.message().await.unwrap().unwrap();
+    assert!(second.cancel_reason.contains("as many watchers as it may"), "{second:?}");
+
+    // One answer takes what a hundred seconds allow.
+    ok(member, &["keyspace", "limit", "a", "--bytes-per-second=1kB"]);
+    ok(member, &["--keyspace=a", "get", "k"]);
+    ctl(member, &["--keyspace=a", "get", "k"]).fails("too many requests");
+    ok(member, &["--keyspace=b", "get", "k"]);
+    ok(member, &["keyspace", "limit", "a", "--bytes-per-second=0", "--requests-per-second=2"]);
+    let began = Instant::now();
+    (0..4).for_each(|_| drop(ok(member, &["--keyspace=a", "get", "l"])));
+    assert!(began.elapsed() > Duration::from_millis(1_300), "they wait, and none is refused");
+    let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
+    assert!(metrics.contains("quorate_keyspace_refused_total{keyspace=\"a\"} 4\n"), "{metrics}");
+}
+
+#[test]
+fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
+    let mut cluster = Cluster::start("keyspace-copies", 3, &["--bcrypt-cost=4"]);
+    let file = cluster.dir.path().join("saved.db").display().to_string();
+    let [member, _, late] = &mut cluster.members[..] else { unreachable!() };
+    let within = |member: &Member, name: &str, args: &[&str]| {
+        ok(member, &[&["--user=root:secret", "--keyspace", name], args].concat())
+    };
+    ok(member, &["keyspace", "create", "a"]);
+    let lease = within(member, "a", &["lease", "grant", "600"]);
+    let lease = lease.split(' ').nth(1).expect("an id");
+    for n in 0..9 {
+        within(member, "a", &["put", &format!("k{}", n % 4), &n.to_string().repeat(50_000)]);
+    }
+    within(member, "a", &["put", "leased", "x", "--lease", lease]);
+    within(member, "a", &["del", "k0"]);
+    within(member, "a", &["compaction", "4"]);
+    within(member, "a", &["user", "add", "root:secret"]);
+    within(member, "a", &["auth", "enable"]);
+    let hash = |member: &Member, name| {
+        within(member, name, &["get", "k"]);
+        within(member, name, &["endpoint", "hashkv"]).split(", ").nth(1).unwrap().to_string()
+    };
+    let (expected, at_six) =
+        (hash(member, "a"), within(member, "a", &["get", "", "--prefix", "--rev=6"]));
+    ok(member, &["snapshot", "save", &file]);
+    ok(member, &["keyspace", "suspend", "a"]);
+
+    late.ask_to_end();
+    late.ends_within(Duration::from_secs(30)).expect("it ends");
+    ok(member, &["keyspace", "restore", "b", &file, "--from=a"]);
+    ok(member, &["keyspace", "clone", "a", "c", "--rev=6", "--bump-revision=1000"]);
+    late.start();
+    let until = Instant::now() + Duration::from_secs(30);
+    while !ctl(late, &["--keyspace=b", "get", "k"]).stderr.contains("user name is empty") {
+        assert!(Instant::now() < until, "the member does not catch up");
+    }
+    assert_eq!([hash(member, "b"), hash(late, "b")], [expected.clone(), expected]);
+    assert!(within(late, "b", &["lease", "timetolive", lease, "--keys"]).contains("[leased]"));
+    assert_eq!(within(member, "c", &["get", "", "--prefix"]), at_six);
+    within(member, "c", &["put", "k", "v"]);
+    assert_eq!(row(member, "c")[3], "1007");
+
+    // What fails leaves nothing behind, and takes nothing away.
+    ctl(member, &["keyspace", "clone", "a", "b"]).fails("a keyspace of this name exists");
+    assert_eq!(row(member, "b")[1], "serving");
+    for (flag, why) in
+        [("--rev=3", "compacted"), ("--rev=99", "future"), ("--quota=200kB", "space exceeded")]
+    {
+        ctl(member, &["keyspace", "clone", "a", "d", flag]).fails(why);
+        ctl(member, &["keyspace", "list", "d"]).fails("keyspace not found");
+    }
+
+    // One whose loader has gone is served to nobody.
+    let json = |path, body: &str| ask(&member.client(), "localhost", path, body).1;
+    json("/v3/keyspace/create", r#"{"name": "half", "to_load": true}"#);
+    let id = u64::from_str_radix(&row(member, "half")[6], 16).unwrap();
+    let second = format!(r#"{{"name": "half", "cluster_ID": "{id}", "piece": "AQAAAA=="}}"#);
+    assert!(json("/v3/keyspace/load", &second).contains("not the next piece"));
+    ctl(member, &["--keyspace=half", "get", "k"]).fails("is being restored");
+    ctl(member, &["keyspace", "resume", "half"]).fails("is being restored");
+    assert_eq!(ok(member, &["keyspace", "delete", "half"]), "Keyspace half is gone\n");
 }

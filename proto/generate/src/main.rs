@@ -61,6 +61,8 @@ impl ServiceGenerator for Services {
 
 fn method(method: &Method) -> String {
     let Method { name, proto_name, input_type, output_type, .. } = method;
+    // It is named from a module further down.
+    let output_type = output_type.replace("super::", "crate::api::proto::");
     let sent = match output_type.as_str() {
         _ if !method.client_streaming => String::new(),
         // The same on the wire, with events that were encoded once for all watchers.

@@ -73,6 +73,8 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/list", "/quorate.Keyspaces/List"),
     ("keyspace/change", "/quorate.Keyspaces/Change"),
     ("keyspace/delete", "/quorate.Keyspaces/Delete"),
+    ("keyspace/export", "/quorate.Keyspaces/Export"),
+    ("keyspace/load", "/quorate.Keyspaces/Load"),
 ];
 
 /// Every message and service of `proto/`.

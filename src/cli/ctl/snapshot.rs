@@ -4,6 +4,8 @@ use super::connect::Asker;
 use super::{Ctl, Done, Failure, INTERRUPTED, text};
 use crate::api::proto::etcdserverpb as pb;
 use crate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::api::proto::quorate::KeyspaceExportRequest;
+use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use crate::cli::beside;
 use crate::cli::progress::Progress;
 use crate::io::{Disk, OpenMode, OsDisk};
@@ -21,42 +23,54 @@ pub enum Snapshot {
 }
 
 impl Snapshot {
-    /// Into a file beside it first, which takes the name once its sum is right.
     pub(super) async fn run(&self, ctl: &Ctl) -> Done {
         let Snapshot::Save { args } = self;
         let [named] = &args[..] else {
             return Err(Failure::usage("snapshot save expects one argument <filename>"));
         };
-        let file = std::path::absolute(named)?;
-        let partial = &beside(&file, "part");
-        // What an earlier attempt has left.
-        let _ = OsDisk.unlink(partial);
-        let endpoints = ctl.connection.all().await?;
-        let endpoint = endpoints.first().ok_or_else(|| Failure::usage("no endpoint is given"))?;
-        let member = ctl.connection.stream_channel(endpoint).await?;
-        let done = fetch(member, partial).await.and_then(|fetched| {
-            let name = || {
-                OsDisk.rename(partial, &file)?;
-                OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/")))
-            };
-            name().map(|()| fetched).map_err(|error| error.to_string())
-        });
-        if done.is_err() {
-            let _ = OsDisk.unlink(partial);
-        }
-        let version = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
-        say!("Snapshot saved at {}", named.display());
-        if !version.is_empty() {
-            say!("Server version {version}");
-        }
-        Ok(())
+        save(ctl, None, named).await
     }
 }
 
+/// Into a file beside it first, which takes the name once its sum is right. See `fetch`.
+pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Done {
+    let file = std::path::absolute(named)?;
+    let partial = &beside(&file, "part");
+    // What an earlier attempt has left.
+    let _ = OsDisk.unlink(partial);
+    let endpoints = ctl.connection.all().await?;
+    let endpoint = endpoints.first().ok_or_else(|| Failure::usage("no endpoint is given"))?;
+    let member = ctl.connection.stream_channel(endpoint).await?;
+    let done = fetch(member, keyspace, partial).await.and_then(|fetched| {
+        let name = || {
+            OsDisk.rename(partial, &file)?;
+            OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/")))
+        };
+        name().map(|()| fetched).map_err(|error| error.to_string())
+    });
+    if done.is_err() {
+        let _ = OsDisk.unlink(partial);
+    }
+    let version = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
+    say!("Snapshot saved at {}", named.display());
+    if !version.is_empty() {
+        say!("Server version {version}");
+    }
+    Ok(())
+}
+
 /// A snapshot into a new file, once it has proved to be what was sent. Returns the version of the member, if it says so.
-pub async fn fetch(channel: Asker, partial: &Path) -> Result<String, String> {
-    let mut client = MaintenanceClient::new(channel);
-    let mut stream = client.snapshot(pb::SnapshotRequest {}).await.map_err(text)?.into_inner();
+/// It is of the keyspace that is asked, unless another is named.
+pub async fn fetch(
+    channel: Asker,
+    keyspace: Option<&str>,
+    partial: &Path,
+) -> Result<String, String> {
+    let stream = match keyspace.map(str::to_string) {
+        Some(name) => KeyspacesClient::new(channel).export(KeyspaceExportRequest { name }).await,
+        None => MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await,
+    };
+    let mut stream = stream.map_err(text)?.into_inner();
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     let (mut at, mut sum, mut last) = (0, Context::new(&SHA256), None);
     let (mut version, mut progress) = (String::new(), None);

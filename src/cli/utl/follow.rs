@@ -259,7 +259,7 @@ impl Follow {
         let aside = place::temporary("backup");
         let time = seconds_now();
         let done = async {
-            fetch(self.connection.stream_channel(from).await?, &aside).await?;
+            fetch(self.connection.stream_channel(from).await?, None, &aside).await?;
             let disk: Arc<dyn Disk> = Arc::new(OsDisk);
             let revision = match backup::open(&disk, &aside).map_err(|error| error.to_string())? {
                 Source::Snapshot(snapshot) => snapshot.revision().map_err(|e| e.to_string())?,

@@ -7,6 +7,8 @@ mod restore;
 mod snapshot;
 mod verify;
 
+pub(super) use place::temporary;
+
 use super::ctl::page::Format;
 use super::ctl::parse;
 use super::print::human_bytes;

@@ -1,7 +1,8 @@
 //! A keyspace that was put together from its history is the one that it came from.
 
 use super::*;
-use crate::mvcc::record::{NewRecord, Record};
+use crate::mvcc::record::Record;
+use crate::types::load::{End, Piece, Version};
 use crate::types::prng::Prng;
 
 /// Some hundred changes, leases and compactions; the last one is removed up to somewhere.
@@ -44,6 +45,35 @@ fn lived(draws: &mut Prng) -> Kit {
     kit
 }
 
+fn versions(of: &Keyspace) -> Vec<Version> {
+    let mut cursor = of.by_rev.view().cursor();
+    cursor.seek_first().unwrap();
+    let version = |(_, value, _)| {
+        let record = Record::decode(value).unwrap();
+        let Record { revision, create, version, lease, .. } = record;
+        let value = record.value().filter(|_| !record.tombstone());
+        Version { revision, create, version, lease, key: record.key().clone(), value }
+    };
+    std::iter::from_fn(|| cursor.next().unwrap()).map(version).collect()
+}
+
+fn pieces(of: &Keyspace) -> Vec<Piece> {
+    let piece = |(versions, number): (&[Version], _)| Piece {
+        number,
+        versions: versions.to_vec(),
+        ..Piece::default()
+    };
+    let mut pieces: Vec<Piece> = versions(of).chunks(7).zip(0..).map(piece).collect();
+    let last = pieces.last_mut().unwrap();
+    last.leases = (1..4).map(|id| (LeaseId(id), 60)).collect();
+    last.end = Some(End { compact_revision: of.compact_revision(), ..End::default() });
+    pieces
+}
+
+fn load(piece: &Piece) -> Command {
+    Command::Load(Box::new(piece.clone()))
+}
+
 fn imported(kit: &Kit, run_bytes: usize) -> Keyspace {
     let from = &kit.keyspace;
     let options = StoreOptions { cache_bytes: 1 << 20 };
@@ -51,21 +81,7 @@ fn imported(kit: &Kit, run_bytes: usize) -> Keyspace {
     let store = Store::create(disk, Path::new(PATH), StoreIdentity::default(), options).unwrap();
     let mut import = Import::new(&store, GroupId::ROOT, from.compact_revision());
     import.run_bytes = run_bytes;
-    let mut cursor = from.by_rev.view().cursor();
-    cursor.seek_first().unwrap();
-    while let Some((_, value, _)) = cursor.next().unwrap() {
-        let record = Record::decode(value).unwrap();
-        let value = record.value_bytes().unwrap();
-        let new = NewRecord {
-            revision: record.revision,
-            create: record.create,
-            version: record.version,
-            lease: record.lease,
-            key: record.key(),
-            value: (!record.tombstone()).then_some(value),
-        };
-        import.push(&new).unwrap();
-    }
+    versions(from).iter().for_each(|version| import.push(&version.into()).unwrap());
     let state = ImportedState {
         compaction_pending: from.compaction_pending(),
         leases: from.view().leases().unwrap(),
@@ -118,4 +134,71 @@ fn an_imported_keyspace_is_the_same_and_lives_on() {
         assert_same(&kit.keyspace, &other);
         assert_eq!(kit.keyspace.versions(), other.versions(), "nothing is left behind");
     }
+}
+
+#[test]
+fn a_loaded_keyspace_is_the_same_whatever_comes_twice_or_early() {
+    for seed in 0..40 {
+        let mut draws = Prng::stream(seed, "load");
+        let (mut from, mut to) = (lived(&mut draws), Kit::new());
+        let pieces = pieces(&from.keyspace);
+        for (at, piece) in pieces.iter().enumerate() {
+            if let Some(early) = pieces.get(at + 1) {
+                assert_eq!(to.refused(load(early)), ApiError::BadPiece);
+            }
+            to.ok(load(piece));
+            if draws.chance(1, 3) {
+                to.reopen();
+            }
+            to.ok(load(&pieces[draws.below(at as u64 + 1) as usize]));
+            assert_eq!(to.keyspace.view().is_half_loaded(), piece.end.is_none());
+        }
+        assert_same(&from.keyspace, &to.keyspace);
+        for kit in [&mut from, &mut to] {
+            kit.ok(Command::LeaseRevoke { ids: vec![LeaseId(2)], leader: None });
+            kit.put("key-01", "since");
+            kit.compact_fully();
+        }
+        pieces.iter().for_each(|late| drop(to.ok(load(late))));
+        assert_same(&from.keyspace, &to.keyspace);
+        assert_eq!(from.keyspace.versions(), to.keyspace.versions(), "nothing is left behind");
+        assert_eq!(from.refused(load(&pieces[0])), ApiError::BadPiece, "it is in use");
+    }
+}
+
+#[test]
+fn a_forged_backup_is_refused_or_makes_a_keyspace_that_works() {
+    let mut draws = Prng::stream(1, "forged");
+    let (genuine, mut taken) = (pieces(&lived(&mut draws).keyspace), 0);
+    for _ in 0..400 {
+        let (mut pieces, mut kit) = (genuine.clone(), Kit::new());
+        let Piece { versions, end, .. } = &mut pieces[draws.below(genuine.len() as u64) as usize];
+        let number = [i64::MIN, -1, 0, 1, 2, 1 << 60, i64::MAX][draws.below(7) as usize];
+        let it = versions.last_mut().unwrap();
+        match (draws.below(9), end) {
+            (0, _) => it.revision.main = number,
+            (1, _) => it.revision.sub = number,
+            (2, _) => it.create = number,
+            (3, _) => it.version = number,
+            (4, _) => it.lease = LeaseId(number),
+            (5, _) => it.key.clear(),
+            (6, Some(end)) => end.compact_revision = number,
+            (7, Some(end)) => end.skip_revisions = number,
+            _ => it.value = None,
+        }
+        if pieces.iter().all(|piece| kit.apply(&load(piece)).reply.is_ok()) {
+            taken += 1;
+            let (view, oldest) = (kit.keyspace.view(), kit.keyspace.compact_revision().max(1));
+            kit.keys_at(oldest);
+            view.feed(oldest, i64::MAX, usize::MAX, usize::MAX, true, &mut |_| true).unwrap();
+            view.hash_kv(0).unwrap();
+            kit.ok(Command::LeaseRevoke { ids: vec![LeaseId(2)], leader: None });
+            kit.delete_range("\0", "\0");
+            kit.put("one", "more");
+            kit.compact(kit.keyspace.revision()).unwrap();
+            kit.compact_fully();
+            assert_eq!(kit.keys_at(0), ["one"]);
+        }
+    }
+    assert!((50..350).contains(&taken), "{taken}");
 }

@@ -277,6 +277,7 @@ impl Model {
                 }
                 Reply::LeaseRevoke
             }
+            Command::Load(_) => unreachable!("compared with its source instead: see `import`"),
             Command::LeaseCheckpoint { remaining, leader } => {
                 if leader.is_some_and(|leader| leader.term != Term(1)) {
                     return Err(ApiError::NotLeader);

@@ -338,6 +338,10 @@ impl Hub {
         }
     }
 
+    pub fn watcher_count(&self) -> usize {
+        self.watchers.len()
+    }
+
     /// The caller chooses the id and never uses it again.
     pub fn open_stream(&mut self, id: StreamId) {
         let old = self.streams.insert(id, Stream::default());

@@ -183,7 +183,8 @@ async fn yield_now() {
 /// A place among the long reads, until it is dropped.
 pub struct Place {
     shared: Arc<Shared>,
-    _permit: OwnedSemaphorePermit,
+    /// The member's, and of a further keyspace its own.
+    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     order_bytes: usize,
 }
 
@@ -220,7 +221,9 @@ impl NodeHandle {
             lanes.counters.refused.fetch_add(1, Ordering::Relaxed);
             ApiError::TooManyRequests
         };
-        let place = |permit| Place { shared: self.shared.clone(), _permit: permit, order_bytes: 0 };
+        let own = self.own_place().await?;
+        let place =
+            |permit| Place { shared: self.shared.clone(), _permits: (permit, own), order_bytes: 0 };
         if let Ok(permit) = lanes.places.clone().try_acquire_owned() {
             return Ok(place(permit));
         }
@@ -236,6 +239,15 @@ impl NodeHandle {
             Some(Err(_)) => Err(ApiError::Stopped),
             None => Err(refused()),
         }
+    }
+
+    /// A further keyspace waits for its own reads first.
+    async fn own_place(&self) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+        let Some(share) = self.share() else { return Ok(None) };
+        let refused = || share.refuse(ApiError::TooManyRequests);
+        let _waiting = share.to_read.try_acquire().map_err(|_| refused())?;
+        let (clock, permit) = (&self.shared.io.clock, share.reading.clone().acquire_owned());
+        until(&**clock, clock.now() + PLACE_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
     }
 
     /// Does `work` in the lane, a turn at a time, until it gives something: from now on, whether or not

@@ -1,8 +1,10 @@
 //! `quoratectl keyspace`: etcdctl has nothing like it.
 
+mod copy;
+
 use super::connect::{Asker, Connection};
 use super::page::{Answer, Forms, Page, Table};
-use super::{Ctl, Done, Failure, auth};
+use super::{Ctl, Done, Failure, auth, snapshot};
 use crate::api::proto::etcdserverpb::auth_client::AuthClient;
 use crate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::api::proto::etcdserverpb::{AuthUserAddRequest, MemberListRequest};
@@ -13,6 +15,7 @@ use crate::types::auth::ROOT;
 use clap::Subcommand;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum Keyspace {
@@ -35,6 +38,41 @@ pub enum Keyspace {
         /// As 500MB or 2GiB; 0 is all there is
         #[arg(value_parser = bytes)]
         quota: u64,
+    },
+    /// Change what else it may have and do; what is not named stays, and 0 is no limit
+    Limit {
+        name: String,
+        /// Those that are there can still be written
+        #[arg(long)]
+        keys: Option<u64>,
+        #[arg(long)]
+        leases: Option<u64>,
+        /// On each member
+        #[arg(long)]
+        watchers: Option<u64>,
+        /// On each member; who is faster waits, for a second at most
+        #[arg(long)]
+        requests_per_second: Option<u64>,
+        /// Written and sent by each member, as 20MB
+        #[arg(long, value_parser = bytes)]
+        bytes_per_second: Option<u64>,
+    },
+    /// Write a snapshot of one, which etcd takes too, without being one of its users
+    Export { name: String, file: PathBuf },
+    /// Make a keyspace of a snapshot, Quorate's or etcd's, with its revisions, leases and users
+    Restore {
+        #[command(flatten)]
+        new: copy::New,
+        file: PathBuf,
+        /// Which one, of a snapshot that has all keyspaces of a cluster
+        #[arg(long, default_value = "default")]
+        from: String,
+    },
+    /// Make a keyspace that is a copy of another, by way of a temporary file
+    Clone {
+        source: String,
+        #[command(flatten)]
+        new: copy::New,
     },
     /// Refuse its clients, and keep everything as it is, also what was deleted
     Suspend { name: String },
@@ -80,7 +118,11 @@ impl Keyspace {
                         format!("{name} is there already: its users are its own affair").into()
                     );
                 }
-                let request = pb::KeyspaceCreateRequest { name: name.clone(), quota_bytes: *quota };
+                let request = pb::KeyspaceCreateRequest {
+                    name: name.clone(),
+                    quota_bytes: *quota,
+                    to_load: false,
+                };
                 let made = client.create(request).await?.into_inner();
                 if *owner { own(ctl, name).await } else { one(ctl, &made) }
             }
@@ -90,6 +132,28 @@ impl Keyspace {
                 all(ctl, &reply, &reply.keyspaces)
             }
             Keyspace::Quota { name, quota } => change(ctl, client, name, Some(*quota), None).await,
+            &Keyspace::Limit {
+                ref name,
+                keys,
+                leases,
+                watchers,
+                requests_per_second,
+                bytes_per_second,
+            } => {
+                let limits = Some(pb::KeyspaceLimits {
+                    keys,
+                    leases,
+                    watchers,
+                    requests_per_second,
+                    bytes_per_second,
+                });
+                let request =
+                    pb::KeyspaceChangeRequest { name: name.clone(), limits, ..Default::default() };
+                one(ctl, &client.change(request).await?.into_inner())
+            }
+            Keyspace::Export { name, file } => snapshot::save(ctl, Some(name), file).await,
+            Keyspace::Restore { new, file, from } => new.restore(ctl, file, from).await,
+            Keyspace::Clone { source, new } => new.clone_of(ctl, source).await,
             Keyspace::Suspend { name } => {
                 change(ctl, client, name, None, Some(Phase::Suspended)).await
             }
@@ -99,7 +163,10 @@ impl Keyspace {
             Keyspace::Delete { name, now } => {
                 let request = pb::KeyspaceDeleteRequest { name: name.clone(), now: *now };
                 let reply = client.delete(request).await?.into_inner();
-                let how = match now {
+                let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
+                let how = match *now
+                    || left.is_err_and(|status| status.code() == tonic::Code::NotFound)
+                {
                     true => "is gone",
                     false => "is deleted; `keyspace resume` calls it back within a day",
                 };
@@ -156,8 +223,23 @@ async fn change(
     phase: Option<Phase>,
 ) -> Done {
     let phase = phase.map(|phase| phase as i32);
-    let request = pb::KeyspaceChangeRequest { name: name.to_string(), quota_bytes, phase };
+    let request =
+        pb::KeyspaceChangeRequest { name: name.to_string(), quota_bytes, phase, limits: None };
     one(ctl, &client.change(request).await.map_err(Failure::from)?.into_inner())
+}
+
+/// By the names of their flags.
+fn limits(of: pb::KeyspaceLimits) -> String {
+    let all = [
+        ("keys", of.keys),
+        ("leases", of.leases),
+        ("watchers", of.watchers),
+        ("requests-per-second", of.requests_per_second),
+        ("bytes-per-second", of.bytes_per_second),
+    ];
+    let set: Vec<String> =
+        all.into_iter().filter_map(|(name, most)| Some(format!("{name}={}", most?))).collect();
+    if set.is_empty() { "-".to_string() } else { set.join(" ") }
 }
 
 fn one(ctl: &Ctl, keyspace: &pb::Keyspace) -> Done {
@@ -178,9 +260,10 @@ fn all(ctl: &Ctl, reply: &dyn Answer, keyspaces: &[pb::Keyspace]) -> Done {
             keyspace.bytes.to_string(),
             quota,
             format!("{:016x}", keyspace.cluster_id),
+            limits(keyspace.limits.unwrap_or_default()),
         ]
     };
-    let names = ["NAME", "PHASE", "KEYS", "REVISION", "BYTES", "QUOTA", "CLUSTER ID"];
+    let names = ["NAME", "PHASE", "KEYS", "REVISION", "BYTES", "QUOTA", "CLUSTER ID", "LIMITS"];
     let table: Table<'_> = (&names, keyspaces.iter().map(row).collect());
     let fields = |page: &mut Page| {
         for (name, value) in table.1.iter().flat_map(|row| names.iter().zip(row)) {

@@ -1,0 +1,233 @@
+//! Many keyspaces on three members: what they cost at rest and at work, and what one feels of another.
+
+use crate::Options;
+use crate::cluster::{Cluster, Kind};
+use crate::grpc::Connection;
+use crate::harness::http_get;
+use crate::loads::{self, Load, VALUE_BYTES};
+use bytes::Bytes;
+use quorate::api::proto::{etcdserverpb as pb, quorate as own};
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+const WRITERS: u64 = 1_000;
+
+pub async fn run(options: &Options, count: u64) {
+    println!("\n== {count} keyspaces on 3 members; processor and memory for each member");
+    let mut cluster = Cluster::start(Kind::Quorate, &options.quorate, 3, false);
+    loads::wait_ready(&cluster).await;
+    let (alone, _) = cluster.memory();
+    let member = connect(&cluster, 0).await;
+    let mut makers = JoinSet::new();
+    for first in 0..100 {
+        let member = member.clone();
+        makers.spawn_local(async move {
+            for n in (first..count).step_by(100) {
+                create(&member, &name(n), 0).await;
+            }
+        });
+    }
+    makers.join_all().await;
+    rest(&cluster).await;
+    let mut took = Vec::new();
+    for n in count..count + 21 {
+        let began = Instant::now();
+        create(&member, &name(n), 0).await;
+        took.push(began.elapsed().as_secs_f64() * 1e3);
+    }
+    println!("one more is made in {:.0} ms", crate::median(took));
+    rest(&cluster).await;
+    let before = cluster.ran();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    println!("idle: {:.2} % of a core", (cluster.ran() - before).as_secs_f64() / 15.0 * 100.0);
+    lose_one(&mut cluster).await;
+    let each = cluster.memory().0.saturating_sub(alone) as f64 / count as f64;
+    println!("memory after that start: {:.1} kB for each", each / 1e3);
+    for active in [1, count.min(1_000), 1, count.min(1_000)] {
+        let rate = in_turn(&cluster, active, options.seconds).await;
+        println!("{WRITERS} writers to {active} of them in turn: {rate:.0} puts a second");
+    }
+    if options.keys > 0 {
+        neighbours(&cluster, options).await;
+    }
+}
+
+fn name(n: u64) -> String {
+    format!("tenant-{n}")
+}
+
+async fn connect(cluster: &Cluster, member: usize) -> Connection {
+    Connection::open(&cluster.addresses()[member]).await.expect("the server accepts connections")
+}
+
+async fn create(member: &Connection, name: &str, quota_bytes: u64) {
+    let request = own::KeyspaceCreateRequest { name: name.into(), quota_bytes, to_load: false };
+    let made = member.call::<_, own::Keyspace>("/quorate.Keyspaces/Create", &request);
+    made.await.expect("a keyspace");
+}
+
+/// Whether it was taken.
+async fn put(keyspace: &Connection, n: u64) -> bool {
+    let value = Bytes::from_static(&[b'v'; VALUE_BYTES]);
+    loads::request(keyspace, Load::Put, format!("key-{n:012}").into(), value).await.is_ok()
+}
+
+/// Until all keyspaces rest, and the members have saved what they have.
+async fn rest(cluster: &Cluster) {
+    let limit = Instant::now() + Duration::from_secs(60);
+    for member in cluster.members().iter().filter(|member| member.is_running()) {
+        let page = || http_get(&member.client(), "/metrics").expect("a page").1;
+        while !page().contains("\nquorate_keyspaces_awake 1\n") {
+            assert!(Instant::now() < limit, "keyspaces do not come to rest");
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
+}
+
+/// Kills a member that leads keyspaces, and starts it again as the first of the cluster.
+async fn lose_one(cluster: &mut Cluster) {
+    let leaders = async |member: &Connection| {
+        let all = own::KeyspaceListRequest::default();
+        let told =
+            member.call::<_, own::KeyspaceListResponse>("/quorate.Keyspaces/List", &all).await;
+        told.map(|told| told.keyspaces.iter().map(|one| one.leader).collect::<Vec<_>>())
+    };
+    let (id, led) = loop {
+        cluster.members_mut().rotate_left(1);
+        let (member, ask) = (connect(cluster, 0).await, pb::StatusRequest {});
+        let status = member.call::<_, pb::StatusResponse>("/etcdserverpb.Maintenance/Status", &ask);
+        let id = status.await.expect("a status").header.expect("a header").member_id;
+        let led = leaders(&member).await.expect("a list").iter().filter(|it| **it == id).count();
+        if led > 0 {
+            break (id, led);
+        }
+    };
+    let (other, began) = (connect(cluster, 1).await, Instant::now());
+    cluster.members_mut()[0].kill();
+    while !leaders(&other).await.is_ok_and(|all| !all.contains(&id) && !all.contains(&0)) {
+        assert!(began.elapsed() < Duration::from_secs(60), "keyspaces stay without leaders");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    println!("the leader of {led} is killed: all are led again after {:.1?}", began.elapsed());
+    rest(cluster).await;
+    let began = Instant::now();
+    cluster.members_mut()[0].start();
+    loads::wait_ready(cluster).await;
+    println!("it starts, and answers a linearizable get after {:.2?}", began.elapsed());
+    rest(cluster).await;
+}
+
+/// Puts a second.
+async fn in_turn(cluster: &Cluster, active: u64, seconds: f64) -> f64 {
+    let end = Instant::now() + Duration::from_secs_f64(seconds);
+    let mut writers = JoinSet::new();
+    for first in 0..10 {
+        let member = connect(cluster, first % 3).await;
+        for writer in (first as u64..WRITERS).step_by(10) {
+            let member = member.clone();
+            writers.spawn_local(async move {
+                let mut done = 0;
+                while Instant::now() < end {
+                    let keyspace = member.within(&name((writer + done) % active));
+                    done += u64::from(put(&keyspace, writer).await);
+                }
+                done
+            });
+        }
+    }
+    writers.join_all().await.iter().sum::<u64>() as f64 / seconds
+}
+
+/// Of one client that puts 200 times a second, on a thread of its own.
+async fn bystander_p99_ms(cluster: &Cluster, seconds: f64) -> f64 {
+    let address = cluster.addresses().remove(0);
+    let puts = async move {
+        let keyspace = Connection::open(&address).await.expect("a connection").within(&name(0));
+        let mut took = Vec::new();
+        for n in 0..(seconds * 200.0) as u64 {
+            let began = Instant::now();
+            assert!(put(&keyspace, n).await, "a bystander is refused");
+            took.push(began.elapsed());
+            tokio::time::sleep_until((began + Duration::from_millis(5)).into()).await;
+        }
+        took.sort_unstable();
+        took[took.len() * 99 / 100].as_secs_f64() * 1e3
+    };
+    tokio::task::spawn_blocking(|| crate::harness::runtime().block_on(puts))
+        .await
+        .expect("no panic")
+}
+
+async fn neighbours(cluster: &Cluster, options: &Options) {
+    let (member, keys) = (connect(cluster, 0).await, options.keys);
+    create(&member, "heavy", keys * 450).await;
+    let heavy = member.within("heavy");
+    let mut fillers = JoinSet::new();
+    for first in 0..500 {
+        let heavy = heavy.clone();
+        fillers.spawn_local(async move {
+            for n in (first..keys).step_by(500) {
+                while !put(&heavy, n).await {}
+            }
+        });
+    }
+    let filled = tokio::time::timeout(Duration::from_secs(600), fillers.join_all());
+    filled.await.expect("the keys fit into the quota");
+    rest(cluster).await;
+    println!(
+        "a bystander's put p99 alone: {:.1} ms",
+        bystander_p99_ms(cluster, options.seconds).await
+    );
+    for (requests, bytes) in [(500, 20_000_000), (0, 0)] {
+        let (requests_per_second, bytes_per_second) = (Some(requests), Some(bytes));
+        let limits = Some(own::KeyspaceLimits {
+            requests_per_second,
+            bytes_per_second,
+            ..Default::default()
+        });
+        let change =
+            own::KeyspaceChangeRequest { name: "heavy".into(), limits, ..Default::default() };
+        member
+            .call::<_, own::Keyspace>("/quorate.Keyspaces/Change", &change)
+            .await
+            .expect("limits");
+        let _noise = noise(&heavy, keys);
+        let p99 = bystander_p99_ms(cluster, options.seconds).await;
+        println!(
+            "beside one that writes, lists and watches, {requests} requests and {bytes} B a second (0: any): {p99:.1} ms"
+        );
+    }
+}
+
+/// Until it is dropped: 100 writers of new keys, all keys listed again and again, 10,000 watchers.
+fn noise(heavy: &Connection, keys: u64) -> JoinSet<()> {
+    let mut noise = JoinSet::new();
+    for first in 0..100 {
+        let heavy = heavy.clone();
+        noise.spawn_local(async move {
+            let watch = |n| {
+                let key = format!("key-{:012}", keys + first * 100 + n).into();
+                let create = pb::WatchCreateRequest { key, ..Default::default() };
+                pb::WatchRequest {
+                    request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+                }
+            };
+            let watches: Vec<_> = (0..100).map(watch).collect();
+            let _open =
+                heavy.stream("/etcdserverpb.Watch/Watch", &watches).await.expect("a stream");
+            for n in (keys + first..).step_by(100) {
+                put(&heavy, n).await;
+            }
+        });
+    }
+    let heavy = heavy.clone();
+    noise.spawn_local(async move {
+        let all =
+            pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        loop {
+            let _ = heavy.measure("/etcdserverpb.KV/Range", &all).await;
+        }
+    });
+    noise
+}

@@ -1,0 +1,106 @@
+//! One keyspace of a snapshot, cut into the pieces that fill a new one in a cluster that runs (`mvcc::load`).
+//! Alarms stay behind: they were about other members.
+
+use super::contents::bucket_of;
+use super::reader::{Snapshot, damaged};
+use crate::bbolt;
+use crate::node::restore::RestoreError;
+use crate::types::load::{End, Piece, Version};
+use crate::types::{GroupId, LeaseId};
+use std::collections::BTreeMap;
+
+/// Enough that syncs do not matter, and little enough that other keyspaces hardly wait for it to be applied.
+/// A larger version is a piece by itself.
+const PIECE_BYTES: usize = 128 << 10;
+const PIECE_LEASES: usize = 2_000;
+/// For a lease that had keys at an earlier revision and has ended since: how long it was granted for is not kept.
+const ENDED_LEASE_SECONDS: i64 = 60;
+
+pub struct Pieces<'a> {
+    snapshot: &'a Snapshot,
+    bucket: String,
+    cursor: bbolt::Cursor,
+    /// The last revision that is wanted, unless all are.
+    until: Option<i64>,
+    newest: i64,
+    /// What comes next, in this order.
+    version: Option<Version>,
+    leases: BTreeMap<LeaseId, i64>,
+    end: Option<End>,
+    number: u64,
+}
+
+impl Snapshot {
+    /// The group's history up to `until`, with its leases and users as they were when the snapshot was taken.
+    pub fn pieces(
+        &self,
+        group: GroupId,
+        until: Option<i64>,
+        skip_revisions: i64,
+    ) -> Result<Pieces<'_>, RestoreError> {
+        let (compact_revision, _) = self.compaction(group)?;
+        if let Some(until) = until.filter(|until| *until < compact_revision) {
+            let why =
+                format!("revision {until} has been compacted: the oldest is {compact_revision}");
+            return Err(RestoreError::NoSource(why));
+        }
+        let bucket = bucket_of(group, "key");
+        let mut pieces = Pieces {
+            snapshot: self,
+            cursor: self.reader.bucket(bucket.as_bytes()).map_err(damaged)?,
+            bucket,
+            until,
+            newest: 1,
+            version: None,
+            leases: BTreeMap::new(),
+            end: Some(End { compact_revision, skip_revisions, users: self.users(group)?.rows() }),
+            number: 0,
+        };
+        pieces.leases.extend(self.leases(group)?.iter().map(|lease| (lease.id, lease.ttl_seconds)));
+        pieces.read_version()?;
+        Ok(pieces)
+    }
+}
+
+impl Pieces<'_> {
+    /// `None` after the one with the end.
+    pub fn next_piece(&mut self) -> Result<Option<Piece>, RestoreError> {
+        if self.end.is_none() {
+            return Ok(None);
+        }
+        let (mut piece, mut bytes) = (Piece { number: self.number, ..Piece::default() }, 0);
+        self.number += 1;
+        while let Some(version) =
+            self.version.take_if(|next| bytes == 0 || bytes + next.cost_bytes() <= PIECE_BYTES)
+        {
+            bytes += version.cost_bytes();
+            piece.versions.push(version);
+            self.read_version()?;
+        }
+        if piece.versions.is_empty() {
+            piece.leases.extend(std::iter::from_fn(|| self.leases.pop_first()).take(PIECE_LEASES));
+            piece.end = self.end.take_if(|_| piece.leases.is_empty());
+        }
+        Ok(Some(piece))
+    }
+
+    fn read_version(&mut self) -> Result<(), RestoreError> {
+        let Some((key, value)) = self.cursor.next_entry().map_err(damaged)? else {
+            let Some(until) = self.until.filter(|until| *until > self.newest) else {
+                return Ok(());
+            };
+            let why = format!("revision {until} is a future one: the newest is {}", self.newest);
+            return Err(RestoreError::NoSource(why));
+        };
+        let version = self.snapshot.version(&self.bucket, &key, value)?;
+        self.newest = version.revision.main;
+        if self.until.is_some_and(|until| self.newest > until) {
+            return Ok(());
+        }
+        if self.until.is_some() && !version.lease.is_none() {
+            self.leases.entry(version.lease).or_insert(ENDED_LEASE_SECONDS);
+        }
+        self.version = Some(version);
+        Ok(())
+    }
+}

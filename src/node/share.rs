@@ -1,0 +1,188 @@
+//! What one keyspace may take of a member, so that the others do not feel it.
+//!
+//! Its `Limits` are held where a request comes in, before the log, by each member for its own clients. So
+//! rates and watchers count for each member, and keys and leases are passed by what is on its way, as a quota
+//! is. Who is faster than a rate waits; who would have to wait for long is refused. Apart from any limit,
+//! no further keyspace gets more than a quarter of the queues that all share.
+
+use super::handle::NodeHandle;
+use super::shared::lock;
+use crate::io::Mono;
+use crate::mvcc::quota_cost;
+use crate::types::keyspace::{Limit, Limits};
+use crate::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, PENDING_PROPOSALS_MAX};
+use crate::types::{ApiError, Command};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// A rate that is not used is saved up for so long.
+const BURST: Duration = Duration::from_millis(100);
+/// A request that would have to wait longer is refused.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const PARTS: usize = 4;
+
+/// Of a further keyspace. The default one has what the member has.
+#[derive(Debug)]
+pub struct Share {
+    rates: Mutex<Rates>,
+    /// For requests that wait for the core.
+    pub(super) asking: Semaphore,
+    /// For long reads that are under way, and for those that wait to be.
+    pub(super) reading: Arc<Semaphore>,
+    pub(super) to_read: Semaphore,
+    refused: AtomicU64,
+}
+
+impl Default for Share {
+    fn default() -> Share {
+        Share {
+            rates: Mutex::default(),
+            asking: Semaphore::new(PENDING_PROPOSALS_MAX / PARTS),
+            reading: Arc::new(Semaphore::new(LONG_READS_MAX / PARTS)),
+            to_read: Semaphore::new(LONG_READS_WAITING_MAX / PARTS),
+            refused: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Share {
+    /// What was taken under other limits is forgiven.
+    pub(super) fn set_limits(&self, limits: &Limits) {
+        let mut rates = lock(&self.rates);
+        if rates.limits != *limits {
+            *rates = Rates { limits: *limits, ..Rates::default() };
+        }
+    }
+
+    pub(super) fn refuse(&self, error: ApiError) -> ApiError {
+        self.refused.fetch_add(1, Ordering::Relaxed);
+        error
+    }
+
+    fn is_reached(&self, limit: Limit, count: impl FnOnce() -> u64) -> bool {
+        let most = lock(&self.rates).limits.of(limit);
+        most.is_some_and(|most| count() >= most)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Rates {
+    limits: Limits,
+    requests: Pace,
+    bytes: Pace,
+}
+
+impl Rates {
+    /// When one more request may begin; `None` if that is too far away.
+    fn request(&mut self, now: Mono) -> Option<Mono> {
+        let at = self.requests.paid.max(self.bytes.paid);
+        let rate = self.limits.of(Limit::RequestsPerSecond);
+        (at <= now + WAIT_MAX).then(|| self.requests.take(now, 1, rate).max(at))
+    }
+
+    fn bytes(&mut self, now: Mono, bytes: u64) -> Mono {
+        self.bytes.take(now, bytes, self.limits.of(Limit::BytesPerSecond))
+    }
+}
+
+/// A token bucket, as the moment at which all that was taken is paid for.
+#[derive(Debug, Default)]
+struct Pace {
+    paid: Mono,
+}
+
+impl Pace {
+    /// Says from when on `amount` may be used: when those before it have paid.
+    fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
+        let Some(per_second) = per_second else { return now };
+        let from = self.paid.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
+        self.paid = Mono(from.saturating_add(amount.saturating_mul(1_000_000_000) / per_second));
+        Mono(from)
+    }
+}
+
+impl NodeHandle {
+    /// Waits until the keyspace's rates allow one more request.
+    pub async fn pace_request(&self) -> Result<(), ApiError> {
+        let Some(share) = self.share() else { return Ok(()) };
+        let now = self.now();
+        let at = lock(&share.rates).request(now);
+        let at = at.ok_or_else(|| share.refuse(ApiError::TooManyRequests))?;
+        if at > now {
+            self.sleep_until(at).await;
+        }
+        Ok(())
+    }
+
+    /// Counts bytes against the keyspace's rate, and says until when they have to wait, if they have to.
+    pub fn pace_bytes(&self, bytes: u64) -> Option<Mono> {
+        let share = self.share()?;
+        let now = self.now();
+        Some(lock(&share.rates).bytes(now, bytes)).filter(|at| *at > now)
+    }
+
+    /// Refuses a key or a lease too many, and counts what the command writes.
+    pub(super) fn check_share(&self, command: &Command) -> Result<(), ApiError> {
+        let Some(share) = self.share() else { return Ok(()) };
+        if let Command::LeaseGrant { .. } = command
+            && share.is_reached(Limit::Leases, || self.view().lease_count())
+        {
+            return Err(share.refuse(ApiError::TooManyLeases));
+        }
+        if share.is_reached(Limit::Keys, || self.view().live_keys())
+            && self.view().may_add_key(command).map_err(|error| self.read_failed(error.into()))?
+        {
+            return Err(share.refuse(ApiError::TooManyKeys));
+        }
+        // Its answer waits for that, and the next request.
+        self.pace_bytes(quota_cost(command));
+        Ok(())
+    }
+
+    /// Refuses a watcher too many.
+    pub fn check_watchers(&self) -> Result<(), ApiError> {
+        let watchers = || lock(&self.slot.watches).watcher_count() as u64;
+        let full = self.share().filter(|share| share.is_reached(Limit::Watchers, watchers));
+        full.map_or(Ok(()), |share| Err(share.refuse(ApiError::TooManyWatchers)))
+    }
+
+    /// Requests that this member has refused for the keyspace's limits or its share.
+    pub fn refused_count(&self) -> u64 {
+        self.share().map_or(0, |share| share.refused.load(Ordering::Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(ms: u64) -> Mono {
+        Mono(ms * 1_000_000)
+    }
+
+    fn rates(limit: Limit, most: u64) -> Rates {
+        let mut rates = Rates::default();
+        rates.limits.set(limit, most);
+        rates
+    }
+
+    #[test]
+    fn requests_pass_then_wait_then_are_refused_and_a_refusal_costs_nothing() {
+        let mut rates = rates(Limit::RequestsPerSecond, 100);
+        let let_in: Vec<Mono> = (0..1_000).filter_map(|_| rates.request(ms(5_000))).collect();
+        assert_eq!(let_in, (0..=110).map(|n| ms(4_900 + 10 * n)).collect::<Vec<_>>());
+        assert_eq!(rates.request(ms(5_010)), Some(ms(6_010)));
+        assert_eq!(rates.request(ms(60_000)), Some(ms(59_900)), "little is saved up");
+    }
+
+    #[test]
+    fn a_large_answer_leaves_at_once_and_is_paid_by_what_follows() {
+        let mut rates = rates(Limit::BytesPerSecond, 1_000);
+        assert_eq!(rates.bytes(ms(5_000), 3_100), ms(4_900));
+        assert_eq!(rates.request(ms(6_999)), None);
+        assert_eq!(rates.request(ms(7_000)), Some(ms(8_000)));
+        assert_eq!(rates.bytes(ms(7_000), u64::MAX), ms(8_000));
+    }
+}
