@@ -137,7 +137,7 @@ impl World {
             }
         }
         for (&group, listed) in &root.catalogue.groups {
-            let Listed { born, keyspace } = &**listed;
+            let Listed { born, keyspace, .. } = &**listed;
             if keyspace.phase != Phase::Serving {
                 self.report.faults.mattered(Fault::GroupSuspend);
                 self.service.groups.retain(|serving| *serving != group);

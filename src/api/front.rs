@@ -233,20 +233,20 @@ impl Services {
         rpc: &Rpc,
         mut request: http::Request<TonicBody>,
     ) -> http::Response<TonicBody> {
-        if rpc.is_paced()
-            && let Err(error) = self.node.pace_request().await
-        {
-            return Status::from(error).into_http();
-        }
+        let mut is_paced = rpc.is_paced();
         // Streams tell their user with every message.
         let later = rpc.kind == rpcs::Kind::BidiStream;
         if self.node.auth_enabled() && rpc.access != rpcs::Access::Open && !later {
             let credentials = Credentials::of(request.headers(), request.extensions());
             match caller::admit(&self.node, &self.setup.options, rpc.access, &credentials).await {
                 Ok(Some(asker)) => drop(request.extensions_mut().insert(asker)),
-                Ok(None) => {}
+                // It is refused further on.
+                Ok(None) => is_paced = false,
                 Err(status) => return status.into_http(),
             }
+        }
+        if is_paced && let Err(error) = self.node.pace_request().await {
+            return Status::from(error).into_http();
         }
         let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
         let call = Incoming { request, message_bytes_max };
@@ -527,6 +527,8 @@ pub struct CountedBody {
     held: Option<(Frame<Bytes>, BoxFuture<()>)>,
 }
 
+/// An answer that is little more than its header.
+const UNPACED_BYTES: usize = 64;
 /// Frames that are counted until they have left: smaller ones cost less than counting them.
 const LARGE_BYTES: usize = 16 << 10;
 /// Bytes of answers that the clients of one thread may leave untaken; beyond it a large answer is
@@ -573,6 +575,9 @@ impl CountedBody {
                 end => return Poll::Ready(end),
             };
             let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_paced());
+            // The answer to a write has waited before it was done.
+            let paced =
+                paced.filter(|_| frame.data_ref().is_some_and(|data| data.len() > UNPACED_BYTES));
             let wait = paced.zip(frame.data_ref()).and_then(|(call, data)| {
                 let node = call.front.node();
                 Some(node.sleep_until(node.pace_bytes(data.len() as u64)?))

@@ -157,7 +157,7 @@ impl Keyspaces for KeyspacesService {
             return Err(ApiError::KeyspaceLoading.into());
         }
         within.read_barrier_in_any_phase().await?;
-        snapshot::stream(&within).await.map(Response::new)
+        snapshot::stream(&self.node, &within).await.map(Response::new)
     }
 
     async fn load(

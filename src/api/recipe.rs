@@ -139,6 +139,7 @@ impl Recipe {
     pub fn watch(&self, range: KeyRange, start: i64) -> Result<Watched, Status> {
         let auth = self.node.auth();
         auth.check_range(self.caller.as_ref(), Need::Read, &range).map_err(unknown)?;
+        self.node.check_watchers()?;
         let stream = self.node.open_watch().map_err(unknown)?;
         stream.create(CreateRequest { range, start_revision: start, ..CreateRequest::default() });
         Ok(Watched { stream })

@@ -59,9 +59,10 @@ pub struct Rpc {
 }
 
 impl Rpc {
-    /// Whether a keyspace's rates hold it up: who lists too much should not lose its leases for it.
+    /// Whether it counts against a keyspace's rates. Not what strangers may call, and no stream both ways: who
+    /// lists too much should not lose its leases for it, and `watch` paces its events itself.
     pub fn is_paced(&self) -> bool {
-        !std::ptr::eq(self, &RPCS[KEEP_ALIVE])
+        self.access != Access::Open && self.kind != Kind::BidiStream
     }
     pub fn service(&self) -> &'static str {
         split(self.path).map_or("", |(service, _)| service)

@@ -41,10 +41,13 @@ fn make(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<Turned> {
     })
 }
 
-/// The messages of one snapshot.
-pub async fn stream(node: &NodeHandle) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
+/// The messages of one snapshot `of` a keyspace, at the cost of the one that was asked.
+pub async fn stream(
+    node: &NodeHandle,
+    of: &NodeHandle,
+) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
     let place = node.place().await?;
-    let contents = Contents::of_node(node);
+    let contents = Contents::of_node(of)?;
     let rest = Rest {
         next: Some(make(node, SnapshotWriter::new(contents))),
         sent_bytes: 0,
@@ -57,6 +60,7 @@ pub async fn stream(node: &NodeHandle) -> Result<BoxStream<pb::SnapshotResponse>
 
 async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::SnapshotResponse, Rest> {
     let Some(made) = rest.next.take() else { return Ok(None) };
+    node.check_served()?;
     let growth_bytes = node.spare_bytes().saturating_sub(rest.spare_bytes);
     if growth_bytes > GROWTH_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(

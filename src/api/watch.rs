@@ -96,6 +96,12 @@ impl Session {
         loop {
             if !self.parts.is_empty() {
                 let parts = std::mem::take(&mut self.parts);
+                let bytes: usize = parts.iter().map(|part| part.events.len()).sum();
+                if bytes > 0
+                    && let Some(at) = self.node.pace_bytes(bytes as u64)
+                {
+                    self.node.sleep_until(at).await;
+                }
                 self.counters.sent(WATCH, parts.len() as u64);
                 return Some((Ok(parts), self));
             }

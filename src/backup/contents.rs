@@ -6,7 +6,9 @@ use crate::multiraft::Applier;
 use crate::mvcc::{HistoryRead, HistoryValue, KeyspaceView};
 use crate::node::NodeHandle;
 use crate::node::restore::StoreSource;
-use crate::types::{GroupId, KeyspaceInfo, LogIndex, Member, NodeId, StorageError, Term};
+use crate::types::{
+    ApiError, GroupId, KeyspaceInfo, LogIndex, Member, NodeId, Phase, StorageError, Term,
+};
 use bytes::BytesMut;
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -194,19 +196,27 @@ impl Contents {
     }
 
     /// Of a member that runs: of the keyspace that the handle is for, as if it were a cluster of its own;
-    /// of the default one with all others.
-    pub fn of_node(node: &NodeHandle) -> Contents {
+    /// of the default one with all others, save those that are being loaded. Refused while this member lags
+    /// behind the end of a load.
+    pub fn of_node(node: &NodeHandle) -> Result<Contents, ApiError> {
         let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
         let mut groups = vec![(GroupId::ROOT, node.view())];
         let (mut listed, mut members, mut removed) = (BTreeMap::new(), Vec::new(), Vec::new());
         if node.is_default() {
             listed = root.catalogue.listed();
+            listed.retain(|_, keyspace| keyspace.phase != Phase::Loading);
             members = root.members.values().cloned().collect();
             removed = root.removed.iter().copied().collect();
             let further = node.further().filter(|(group, _)| listed.contains_key(group));
-            groups.extend(further.map(|(group, within)| (group, within.view())));
+            for (group, view) in further.map(|(group, within)| (group, within.view())) {
+                if !view.is_whole(root.catalogue.groups[&group].was_made_to_load) {
+                    return Err(ApiError::KeyspaceLoading);
+                }
+                groups.push((group, view));
+            }
         }
-        Contents { groups, listed, members, removed, applied: LogIndex(applied), term: Term(term) }
+        let (applied, term) = (LogIndex(applied), Term(term));
+        Ok(Contents { groups, listed, members, removed, applied, term })
     }
 
     /// Of a store whose member is not there.

@@ -491,7 +491,9 @@ impl StoredMap {
             let bits = pager.read_extent(&at)?;
             check(&bits, CHUNK_MAGIC, chunk as u32, &at, "chunk")?;
             let first = chunk as u64 * CHUNK_PAGES;
-            for (i, byte) in bits[HEADER_BYTES..PAGE_BYTES].iter().enumerate() {
+            for (i, byte) in
+                bits[HEADER_BYTES..PAGE_BYTES].iter().enumerate().filter(|it| *it.1 != 0)
+            {
                 for bit in (0..8).filter(|bit| byte >> bit & 1 != 0) {
                     map.used.set(first + i as u64 * 8 + bit, true);
                 }

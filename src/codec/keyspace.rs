@@ -1,8 +1,8 @@
 //! What is agreed on about a keyspace.
 //!
-//! `name | quota varint | phase u8 | limits, a varint each`
+//! `name | quota varint | phase u8 | count and limits, varints`
 //!
-//! It ends a row: limits that an older one does not have are none.
+//! Rows from before there were limits end after the phase.
 
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
@@ -19,6 +19,7 @@ pub fn encode_keyspace(info: &KeyspaceInfo, out: &mut BytesMut) {
     put_bytes(out, name.as_bytes());
     put_varint(out, *quota_bytes);
     out.put_u8(phase.number());
+    put_varint(out, limits.0.len() as u64);
     limits.0.iter().for_each(|most| put_varint(out, *most));
 }
 
@@ -33,10 +34,9 @@ pub fn decode_keyspace(r: &mut Reader<'_>) -> Result<KeyspaceInfo, DecodeError> 
 
 fn decode_limits(r: &mut Reader<'_>) -> Result<Limits, DecodeError> {
     let mut limits = Limits::default();
-    for most in &mut limits.0 {
-        if r.remaining() > 0 {
-            *most = r.varint("keyspace's limit")?;
-        }
+    if r.remaining() > 0 {
+        let said = r.list(1, "keyspace's limits", |r| r.varint("a limit"))?;
+        limits.0.iter_mut().zip(said).for_each(|(most, said)| *most = said);
     }
     Ok(limits)
 }

@@ -13,7 +13,7 @@ use super::root::{RootState, row};
 use crate::btree::Tree;
 use crate::codec::keyspace::{decode_keyspace, encode_keyspace};
 use crate::codec::reader::Reader;
-use crate::codec::varint::put_varint;
+use crate::codec::varint::{put_bool, put_varint};
 use crate::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use crate::types::reply::RootReply;
 use crate::types::{ApiError, GroupId, KeyspaceInfo, NodeId, Phase, StorageError, limits};
@@ -27,6 +27,8 @@ pub struct Listed {
     /// The voters it was born with.
     pub born: BTreeSet<NodeId>,
     pub keyspace: KeyspaceInfo,
+    /// A replica that has nothing yet is then not an empty keyspace without users, but one that lags.
+    pub was_made_to_load: bool,
 }
 
 /// The further groups at one applied index of group 1.
@@ -49,7 +51,9 @@ impl Catalogue {
     ) -> Catalogue {
         let born: BTreeSet<NodeId> = voters.iter().copied().collect();
         let further = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
-        let listed = |(group, keyspace)| (group, Arc::new(Listed { born: born.clone(), keyspace }));
+        let listed = |(group, keyspace)| {
+            (group, Arc::new(Listed { born: born.clone(), keyspace, was_made_to_load: false }))
+        };
         let groups: BTreeMap<_, _> = further.map(listed).collect();
         let newest = groups.keys().next_back().copied().unwrap_or(GroupId::ROOT);
         Catalogue { groups, newest }
@@ -99,7 +103,10 @@ impl Catalogue {
                     0 => unnamed(GroupId(id)),
                     _ => decode_keyspace(&mut reader).map_err(|error| error.what)?,
                 };
-                let listed = Listed { born: voters.into_iter().collect(), keyspace };
+                let was_made_to_load = reader.remaining() > 0
+                    && reader.bool("whether it was loaded").map_err(|error| error.what)?;
+                let listed =
+                    Listed { born: voters.into_iter().collect(), keyspace, was_made_to_load };
                 self.groups.insert(GroupId(id), Arc::new(listed));
             }
             NEWEST => self.newest = GroupId(id),
@@ -117,11 +124,12 @@ impl Catalogue {
 
     fn store(&self, tree: &mut Tree, group: GroupId) -> Result<(), StorageError> {
         match self.groups.get(&group).map(Arc::as_ref) {
-            Some(Listed { born, keyspace }) => {
+            Some(Listed { born, keyspace, was_made_to_load }) => {
                 let mut out = BytesMut::new();
                 put_varint(&mut out, born.len() as u64);
                 born.iter().for_each(|id| put_varint(&mut out, id.0));
                 encode_keyspace(keyspace, &mut out);
+                put_bool(&mut out, *was_made_to_load);
                 tree.put(&row(GROUP, group.0), out.freeze(), true)?
             }
             None => tree.remove(&row(GROUP, group.0))?,
@@ -176,7 +184,8 @@ impl RootState {
         let before = self.catalogue.newest;
         let group = GroupId(before.0.max(GroupId::ROOT.0) + 1);
         self.catalogue.newest = group;
-        self.catalogue.groups.insert(group, Arc::new(Listed { born, keyspace }));
+        let listed = Listed { born, keyspace, was_made_to_load: phase == Phase::Loading };
+        self.catalogue.groups.insert(group, Arc::new(listed));
         self.catalogue.store(tree, group)?;
         self.catalogue.store_newest(tree, before)?;
         Ok(Ok(group))

@@ -61,7 +61,7 @@ pub enum NodeMessage {
 pub struct Pulse {
     /// Groups that the sender leads and lets rest from now on: its term, and its last entry.
     pub resting: Vec<(GroupId, Term, LogIndex)>,
-    /// Groups in which it is awake and hears no leader.
+    /// Groups in which it is awake and hears no leader, or has just ceased to lead.
     pub missed: Vec<GroupId>,
 }
 

@@ -22,6 +22,15 @@ const NUMBER_MAX: i64 = 1 << 61;
 /// In place of the next piece's number, after the last.
 const ALL_LOADED: u64 = u64::MAX;
 
+/// How much of a backup a keyspace has got through its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loaded {
+    Nothing,
+    /// Maybe half a revision, and no users yet.
+    Part,
+    All,
+}
+
 impl<'a> From<&'a Version> for NewRecord<'a> {
     fn from(from: &'a Version) -> NewRecord<'a> {
         let Version { revision, create, version, lease, .. } = *from;
@@ -78,8 +87,12 @@ impl Write<'_> {
 }
 
 impl Keyspace {
-    pub(super) fn is_half_loaded(&self) -> bool {
-        (1..ALL_LOADED).contains(&self.next_piece)
+    pub(super) fn loaded(&self) -> Loaded {
+        match self.next_piece {
+            0 => Loaded::Nothing,
+            ALL_LOADED => Loaded::All,
+            _ => Loaded::Part,
+        }
     }
 
     pub(super) fn stored_next_piece(&self) -> Result<u64, StorageError> {

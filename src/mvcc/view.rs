@@ -3,6 +3,7 @@
 use super::alarm::{Alarms, list};
 use super::apply::ReadError;
 use super::keyspace::Keyspace;
+use super::load::Loaded;
 use super::range::Reads;
 use super::reading::{RangeRead, Source};
 use super::txn::TxnRead;
@@ -80,7 +81,7 @@ struct Inner {
     pins: Arc<Pins>,
     changes: u64,
     compaction_pending: bool,
-    is_half_loaded: bool,
+    loaded: Loaded,
     bytes: u64,
 }
 
@@ -95,7 +96,7 @@ impl KeyspaceView {
             pins: Arc::clone(&keyspace.pins),
             changes: keyspace.changes,
             compaction_pending: keyspace.compaction_pending(),
-            is_half_loaded: keyspace.is_half_loaded(),
+            loaded: keyspace.loaded(),
             bytes: keyspace.bytes(),
         }))
     }
@@ -104,7 +105,7 @@ impl KeyspaceView {
     pub fn emptied(&self) -> KeyspaceView {
         let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
         KeyspaceView(Arc::new(Inner {
-            is_half_loaded: false,
+            loaded: self.0.loaded,
             reads: Reads {
                 by_key: reads.by_key.emptied(),
                 by_rev: reads.by_rev.emptied(),
@@ -121,9 +122,9 @@ impl KeyspaceView {
         }))
     }
 
-    /// Whether it has a part of a backup: maybe half a revision, and no users yet. That is for nobody to see.
-    pub fn is_half_loaded(&self) -> bool {
-        self.0.is_half_loaded
+    /// Whether anybody may see it: not with a part of a backup, nor without the one that it was made for.
+    pub fn is_whole(&self, was_made_to_load: bool) -> bool {
+        self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !was_made_to_load
     }
 
     /// Whether the command has a put, in whichever branch, of a key that is not there.
@@ -196,7 +197,7 @@ impl KeyspaceView {
 
     /// Keeps the root for the pages of a list to come.
     pub(super) fn pin(&self) {
-        if self.is_half_loaded() {
+        if self.0.loaded == Loaded::Part {
             return;
         }
         self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);

@@ -621,7 +621,7 @@ impl Core {
     }
 
     fn soft_state(&mut self, soft: SoftState) {
-        let now = self.now_ms;
+        let (now, election_ticks) = (self.now_ms, self.config.election_ticks);
         let leads_from = self.host.replica(soft.group).and_then(|replica| replica.leads_from());
         let group = self.group_mut(soft.group);
         let before = std::mem::replace(&mut group.soft, soft);
@@ -636,6 +636,7 @@ impl Core {
             group.lessor.demote();
             group.counts_from = None;
             group.sending.clear();
+            group.deposed_ticks = election_ticks;
         }
         self.tell_leader(before.leader, soft);
         let group = self.group_mut(soft.group);

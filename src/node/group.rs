@@ -21,6 +21,8 @@ pub(super) struct Group {
     pub soft: SoftState,
     /// When the leader of now became known.
     pub led_since_ms: u64,
+    /// For so many ticks more, followers may rest that take this member for their leader.
+    pub deposed_ticks: u32,
     pub leaderless: Option<Leaderless>,
     pub conf: ConfState,
     /// Applied here and visible to readers.
@@ -67,6 +69,7 @@ impl Group {
         Group {
             soft: SoftState { group, leader, role, term },
             led_since_ms: 0,
+            deposed_ticks: 0,
             leaderless: None,
             conf: boot.conf.clone(),
             applied: boot.applied,

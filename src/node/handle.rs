@@ -21,9 +21,7 @@ use crate::mvcc::{KeyspaceView, LateRange, ReadError};
 use crate::types::auth::Caller;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
 use crate::types::reply::{Reply, RootReply};
-use crate::types::{
-    ApiError, ClusterId, Command, GroupId, LeaseId, Member, NodeId, Phase, RootCommand,
-};
+use crate::types::{ApiError, ClusterId, Command, GroupId, LeaseId, Member, NodeId, RootCommand};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -140,18 +138,20 @@ impl NodeHandle {
     pub fn keyspace(&self) -> Option<ClusterId> {
         (!self.is_default()).then_some(self.slot.cluster)
     }
-    /// Refuses while the keyspace is suspended or gone.
+    /// Refuses while the keyspace is suspended, gone, or not loaded to its end on this member.
     pub fn check_served(&self) -> Result<(), ApiError> {
-        if !self.slot.is_closed() {
+        if !self.slot.is_closed() && self.slot.is_whole.load(Ordering::Acquire) {
             return Ok(());
         }
         let root = self.root();
-        match root.catalogue.groups.get(&self.slot.group).map(|listed| listed.keyspace.phase) {
-            Some(Phase::Suspended) => Err(ApiError::KeyspaceSuspended),
-            // Elsewhere it is served already.
-            Some(Phase::Loading | Phase::Serving) => Err(ApiError::KeyspaceLoading),
-            Some(Phase::Deleted) | None => Err(ApiError::KeyspaceNotFound),
+        let listed =
+            root.catalogue.groups.get(&self.slot.group).ok_or(ApiError::KeyspaceNotFound)?;
+        listed.keyspace.phase.check_served()?;
+        if !self.view().is_whole(listed.was_made_to_load) {
+            return Err(ApiError::KeyspaceLoading);
         }
+        self.slot.is_whole.store(true, Ordering::Release);
+        Ok(())
     }
     /// Wakes the thread's watch streams, for as long as it runs.
     pub async fn wake_streams(&self) {
@@ -264,7 +264,12 @@ impl NodeHandle {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<Committed, ApiError> {
-        self.check_share(&command)?;
+        let _writing = match self.share() {
+            Some(share) => {
+                Some(Box::pin(self.take_share(share, caller.is_some(), &command)).await?)
+            }
+            None => None,
+        };
         let group = self.slot.group;
         let action = |token| match caller {
             Some(caller) => Action::ProposeAs { group, token, caller, command },

@@ -17,7 +17,7 @@ use crate::raft::{Dropped, quorum};
 use crate::types::auth::Caller;
 use crate::types::command::{AlarmKind, Proposal};
 use crate::types::{
-    AnyCommand, ApiError, Command, GroupId, LeaseId, NodeId, Phase, RequestId, RootCommand, limits,
+    AnyCommand, ApiError, Command, GroupId, LeaseId, NodeId, RequestId, RootCommand, limits,
 };
 use bytes::Bytes;
 
@@ -183,12 +183,7 @@ impl Core {
     /// Whether clients are served in the group's keyspace.
     pub(super) fn check_served(&self, group: GroupId) -> Result<(), ApiError> {
         self.check_known(group)?;
-        match self.root.catalogue.phase(group) {
-            Phase::Serving => Ok(()),
-            Phase::Suspended => Err(ApiError::KeyspaceSuspended),
-            Phase::Loading => Err(ApiError::KeyspaceLoading),
-            Phase::Deleted => Err(ApiError::KeyspaceNotFound),
-        }
+        self.root.catalogue.phase(group).check_served()
     }
 
     fn check_open_for_writes(&self, group: GroupId) -> Result<(), ApiError> {

@@ -11,8 +11,10 @@
 //!
 //! Nothing here needs to arrive, or to arrive in order. A replica that is awake and hears no leader says in
 //! every pulse that it misses one: so a leader never rests for long beside a follower that does not, whether
-//! that has lost a pulse or was started again. And safety owes nothing to any of it: to raft, rest is a
-//! clock that stands still.
+//! that has lost a pulse or was started again. Who has ceased to lead says the same for an election timeout: a
+//! follower that hears none of that finds it absent.
+//!
+//! Safety owes nothing to any of it: to raft, rest is a clock that stands still.
 //!
 //! What is timed in a keyspace (leases, the end of an alarm, automatic compaction) is still looked at twice a
 //! second while it rests, and wakes it by what it proposes.
@@ -59,10 +61,14 @@ impl Core {
         let mut pulses: BTreeMap<NodeId, Pulse> =
             others.map(|id| (*id, Pulse::default())).collect();
         for group in self.host.awake().into_iter().filter(|group| *group != GroupId::ROOT) {
+            let entry = self.group_mut(group);
+            entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
             let entry = &self.groups[&group];
             if !entry.leads() {
                 let replica = self.host.replica(group).expect("every group has a replica");
-                if replica.leader_silent_ticks().is_none_or(|ticks| ticks >= MISSED_TICKS) {
+                let is_silent =
+                    replica.leader_silent_ticks().is_none_or(|ticks| ticks >= MISSED_TICKS);
+                if is_silent || entry.deposed_ticks > 0 {
                     pulses.values_mut().for_each(|pulse| pulse.missed.push(group));
                 }
             } else if self.may_call_rest(group) {
@@ -121,6 +127,7 @@ impl Core {
     fn is_idle(&self, group: GroupId) -> bool {
         self.host.is_quiet(group)
             && !self.groups[&group].is_waited_for()
+            && self.groups[&group].deposed_ticks == 0
             && self.is_upheld(group)
             && !self.is_leaving()
     }

@@ -2,26 +2,30 @@
 //!
 //! Its `Limits` are held where a request comes in, before the log, by each member for its own clients. So
 //! rates and watchers count for each member, and keys and leases are passed by what is on its way, as a quota
-//! is. Who is faster than a rate waits; who would have to wait for long is refused. Apart from any limit,
+//! is. Who is faster than a rate waits; who would have to wait for long is refused. Where users count, nobody
+//! but they use a rate up. Apart from any limit,
 //! no further keyspace gets more than a quarter of the queues that all share.
 
 use super::handle::NodeHandle;
 use super::shared::lock;
-use crate::io::Mono;
+use crate::io::{Mono, until};
 use crate::mvcc::quota_cost;
 use crate::types::keyspace::{Limit, Limits};
-use crate::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, PENDING_PROPOSALS_MAX};
+use crate::types::limits::{
+    LONG_READS_MAX, LONG_READS_WAITING_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
+};
 use crate::types::{ApiError, Command};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// A rate that is not used is saved up for so long.
 const BURST: Duration = Duration::from_millis(100);
 /// A request that would have to wait longer is refused.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const PARTS: usize = 4;
+const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / PARTS;
 
 /// Of a further keyspace. The default one has what the member has.
 #[derive(Debug)]
@@ -29,6 +33,8 @@ pub struct Share {
     rates: Mutex<Rates>,
     /// For requests that wait for the core.
     pub(super) asking: Semaphore,
+    /// For the bytes of those that write.
+    writing: Semaphore,
     /// For long reads that are under way, and for those that wait to be.
     pub(super) reading: Arc<Semaphore>,
     pub(super) to_read: Semaphore,
@@ -40,6 +46,7 @@ impl Default for Share {
         Share {
             rates: Mutex::default(),
             asking: Semaphore::new(PENDING_PROPOSALS_MAX / PARTS),
+            writing: Semaphore::new(WRITING_BYTES_MAX),
             reading: Arc::new(Semaphore::new(LONG_READS_MAX / PARTS)),
             to_read: Semaphore::new(LONG_READS_WAITING_MAX / PARTS),
             refused: AtomicU64::new(0),
@@ -61,6 +68,10 @@ impl Share {
         error
     }
 
+    fn is_limited(&self) -> bool {
+        lock(&self.rates).limits != Limits::default()
+    }
+
     fn is_reached(&self, limit: Limit, count: impl FnOnce() -> u64) -> bool {
         let most = lock(&self.rates).limits.of(limit);
         most.is_some_and(|most| count() >= most)
@@ -80,6 +91,11 @@ impl Rates {
         let at = self.requests.paid.max(self.bytes.paid);
         let rate = self.limits.of(Limit::RequestsPerSecond);
         (at <= now + WAIT_MAX).then(|| self.requests.take(now, 1, rate).max(at))
+    }
+
+    /// The same for the bytes of a write.
+    fn write(&mut self, now: Mono, bytes: u64) -> Option<Mono> {
+        (self.bytes.paid <= now + WAIT_MAX).then(|| self.bytes(now, bytes))
     }
 
     fn bytes(&mut self, now: Mono, bytes: u64) -> Mono {
@@ -123,9 +139,19 @@ impl NodeHandle {
         Some(lock(&share.rates).bytes(now, bytes)).filter(|at| *at > now)
     }
 
-    /// Refuses a key or a lease too many, and counts what the command writes.
-    pub(super) fn check_share(&self, command: &Command) -> Result<(), ApiError> {
-        let Some(share) = self.share() else { return Ok(()) };
+    /// Refuses a key or a lease too many, and waits until the command's bytes may set out.
+    pub(super) async fn take_share<'a>(
+        &self,
+        share: &'a Share,
+        has_caller: bool,
+        command: &Command,
+    ) -> Result<SemaphorePermit<'a>, ApiError> {
+        let is_write =
+            matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
+        // Apply would say the same, at the cost of the keyspace's users or of its neighbours.
+        if is_write && !has_caller && self.auth_enabled() && share.is_limited() {
+            return Err(ApiError::UserEmpty);
+        }
         if let Command::LeaseGrant { .. } = command
             && share.is_reached(Limit::Leases, || self.view().lease_count())
         {
@@ -136,9 +162,21 @@ impl NodeHandle {
         {
             return Err(share.refuse(ApiError::TooManyKeys));
         }
-        // Its answer waits for that, and the next request.
-        self.pace_bytes(quota_cost(command));
-        Ok(())
+        let (cost, now) = (quota_cost(command), self.now());
+        let too_many = || share.refuse(ApiError::TooManyRequests);
+        if cost > 0 {
+            let at = lock(&share.rates).write(now, cost).ok_or_else(too_many)?;
+            if at > now {
+                self.sleep_until(at).await;
+            }
+        }
+        let bytes = cost.min(WRITING_BYTES_MAX as u64) as u32;
+        if let Ok(permit) = share.writing.try_acquire_many(bytes) {
+            return Ok(permit);
+        }
+        let permit =
+            until(&*self.shared.io.clock, self.now() + WAIT_MAX, share.writing.acquire_many(bytes));
+        permit.await.and_then(Result::ok).ok_or_else(too_many)
     }
 
     /// Refuses a watcher too many.
@@ -181,7 +219,7 @@ mod tests {
     fn a_large_answer_leaves_at_once_and_is_paid_by_what_follows() {
         let mut rates = rates(Limit::BytesPerSecond, 1_000);
         assert_eq!(rates.bytes(ms(5_000), 3_100), ms(4_900));
-        assert_eq!(rates.request(ms(6_999)), None);
+        assert_eq!((rates.request(ms(6_999)), rates.write(ms(6_999), 1)), (None, None));
         assert_eq!(rates.request(ms(7_000)), Some(ms(8_000)));
         assert_eq!(rates.bytes(ms(7_000), u64::MAX), ms(8_000));
     }

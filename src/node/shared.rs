@@ -39,8 +39,8 @@ pub struct GroupSlot {
     pub cluster: ClusterId,
     /// Clients are not served: the keyspace is suspended or gone.
     is_closed: AtomicBool,
-    /// Nor are they while this member lags behind the end of a load, whatever group 1 says.
-    is_half_loaded: AtomicBool,
+    /// It has been found to have all of the backup that it was made for, or to need none. That stays so.
+    pub is_whole: AtomicBool,
     /// The newest applied state: what serializable reads see.
     pub view: Mutex<KeyspaceView>,
     pub watches: Mutex<WatchRoom>,
@@ -70,7 +70,7 @@ impl GroupSlot {
             group,
             cluster: keyspace_id(shared.cluster, group),
             is_closed: AtomicBool::new(false),
-            is_half_loaded: AtomicBool::new(false),
+            is_whole: AtomicBool::new(group == GroupId::ROOT),
             tokens: Mutex::new(Tokens::new(shared.limits.token_ttl_ms)),
             computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
             watches: Mutex::new(WatchRoom::new(view.revision(), shared.progress_interval_ms)),
@@ -99,7 +99,7 @@ impl GroupSlot {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
     pub fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Acquire) || self.is_half_loaded.load(Ordering::Acquire)
+        self.is_closed.load(Ordering::Acquire)
     }
     /// Streams look at it when they are woken.
     fn close(&self, is_closed: bool) {
@@ -308,12 +308,11 @@ impl Shared {
             self.change_slots(|slots| slots.insert(group, slot.clone()));
             slot
         });
-        let (is_enabled, is_half_loaded) = (view.auth().is_enabled(), view.is_half_loaded());
-        // Closed before it can be seen, and opened after its users count.
-        slot.is_half_loaded.fetch_or(is_half_loaded, Ordering::AcqRel);
-        *lock(&slot.view) = view;
-        slot.auth_enabled.store(is_enabled, Ordering::Release);
-        slot.is_half_loaded.store(is_half_loaded, Ordering::Release);
+        let mut shown = lock(&slot.view);
+        // Under the lock: whoever has seen a view with users finds that they count.
+        slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
+        *shown = view;
+        drop(shown);
         slot.applied.store(applied.0, Ordering::Release);
     }
 

@@ -1,6 +1,8 @@
 //! What the cluster agrees on about a keyspace before there is anything in it: its name, what it may take,
 //! and whether it is served.
 
+use super::error::ApiError;
+
 /// Group 1's. It is as old as the cluster, and nobody can make, change or delete it.
 pub const DEFAULT_KEYSPACE: &str = "default";
 /// Of a host name's label, which a keyspace's name can be.
@@ -17,6 +19,18 @@ pub enum Phase {
     Deleted,
     /// It is being filled from a backup. Clients are refused, and it goes on to be served or not at all.
     Loading,
+}
+
+impl Phase {
+    /// What clients are told.
+    pub fn check_served(self) -> Result<(), ApiError> {
+        match self {
+            Phase::Serving => Ok(()),
+            Phase::Suspended => Err(ApiError::KeyspaceSuspended),
+            Phase::Deleted => Err(ApiError::KeyspaceNotFound),
+            Phase::Loading => Err(ApiError::KeyspaceLoading),
+        }
+    }
 }
 
 /// What a keyspace can be limited in, besides the bytes that it holds (`node::share`).

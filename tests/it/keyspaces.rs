@@ -439,7 +439,12 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     ok(member, &["keyspace", "clone", "a", "c", "--rev=6", "--bump-revision=1000"]);
     late.start();
     let until = Instant::now() + Duration::from_secs(30);
-    while !ctl(late, &["--keyspace=b", "get", "k"]).stderr.contains("user name is empty") {
+    loop {
+        let stranger = ctl(late, &["--keyspace=b", "get", "k", "--consistency=s"]);
+        assert_ne!(stranger.code, 0, "it is never an empty keyspace without users");
+        if stranger.stderr.contains("user name is empty") {
+            break;
+        }
         assert!(Instant::now() < until, "the member does not catch up");
     }
     assert_eq!([hash(member, "b"), hash(late, "b")], [expected.clone(), expected]);
@@ -447,6 +452,11 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     assert_eq!(within(member, "c", &["get", "", "--prefix"]), at_six);
     within(member, "c", &["put", "k", "v"]);
     assert_eq!(row(member, "c")[3], "1007");
+
+    // Strangers do not use up what its users may take.
+    ok(member, &["keyspace", "limit", "b", "--bytes-per-second=1kB"]);
+    ctl(member, &["--keyspace=b", "put", "k", &"v".repeat(100_000)]).fails("user name is empty");
+    within(member, "b", &["put", "k", "v"]);
 
     // What fails leaves nothing behind, and takes nothing away.
     ctl(member, &["keyspace", "clone", "a", "b"]).fails("a keyspace of this name exists");
@@ -466,5 +476,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     assert!(json("/v3/keyspace/load", &second).contains("not the next piece"));
     ctl(member, &["--keyspace=half", "get", "k"]).fails("is being restored");
     ctl(member, &["keyspace", "resume", "half"]).fails("is being restored");
+    ok(member, &["snapshot", "save", &file]);
+    ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
     assert_eq!(ok(member, &["keyspace", "delete", "half"]), "Keyspace half is gone\n");
 }

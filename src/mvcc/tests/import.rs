@@ -142,6 +142,7 @@ fn a_loaded_keyspace_is_the_same_whatever_comes_twice_or_early() {
         let mut draws = Prng::stream(seed, "load");
         let (mut from, mut to) = (lived(&mut draws), Kit::new());
         let pieces = pieces(&from.keyspace);
+        assert!(to.keyspace.view().is_whole(false) && !to.keyspace.view().is_whole(true));
         for (at, piece) in pieces.iter().enumerate() {
             if let Some(early) = pieces.get(at + 1) {
                 assert_eq!(to.refused(load(early)), ApiError::BadPiece);
@@ -151,7 +152,7 @@ fn a_loaded_keyspace_is_the_same_whatever_comes_twice_or_early() {
                 to.reopen();
             }
             to.ok(load(&pieces[draws.below(at as u64 + 1) as usize]));
-            assert_eq!(to.keyspace.view().is_half_loaded(), piece.end.is_none());
+            assert_eq!(to.keyspace.view().is_whole(false), piece.end.is_some());
         }
         assert_same(&from.keyspace, &to.keyspace);
         for kit in [&mut from, &mut to] {

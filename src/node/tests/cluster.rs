@@ -41,7 +41,7 @@ pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
     pub now_ms: u64,
     pub answers: BTreeMap<Token, Result<Answer, ApiError>>,
-    wires: BTreeMap<(NodeId, NodeId), VecDeque<(Incarnation, NodeMessage)>>,
+    pub wires: BTreeMap<(NodeId, NodeId), VecDeque<(Incarnation, NodeMessage)>>,
     pub cut: BTreeSet<(NodeId, NodeId)>,
     next_token: u64,
     pub tune: fn(&mut BootConfig),

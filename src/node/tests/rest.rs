@@ -89,3 +89,18 @@ fn a_lease_ends_in_its_time() {
     assert!(cluster.member(id).core.is_resting(SOME) && leases(&cluster) == 1);
     cluster.run_until("its end", 2_000, |cluster| leases(cluster) == 0);
 }
+
+#[test]
+fn a_follower_does_not_sleep_on_under_one_who_has_handed_over() {
+    let mut cluster = resting();
+    let (old, sleeper) = (cluster.leader(SOME).unwrap(), follower(&cluster));
+    let to = cluster.ids().into_iter().find(|id| ![old, sleeper].contains(id)).unwrap();
+    cluster.cut.extend([(old, sleeper), (to, sleeper)]);
+    cluster.call(old, |token| Action::Transfer { group: SOME, token, to }).unwrap();
+    cluster.run(300);
+    cluster.wires.remove(&(old, sleeper));
+    cluster.cut.remove(&(old, sleeper));
+    cluster.run_until("it knows that it has no leader", 4_000, |cluster| {
+        cluster.member(sleeper).core.soft(SOME).unwrap().leader.is_none()
+    });
+}

@@ -11,8 +11,8 @@ use crate::cli::utl::temporary;
 use crate::codec::load::encode_piece;
 use crate::io::{Disk, OsDisk, biased_select};
 use crate::node::{RestoreError, RestoreSource as _};
-use crate::types::GroupId;
 use crate::types::keyspace::DEFAULT_KEYSPACE;
+use crate::types::{GroupId, Phase};
 use bytes::BytesMut;
 use clap::{Args, value_parser};
 use std::path::Path;
@@ -65,6 +65,9 @@ impl New {
         };
         let named = snapshot.listed()?.into_iter().find(|(_, keyspace)| keyspace.name == from);
         let group = match named {
+            Some((_, keyspace)) if keyspace.phase == Phase::Loading => {
+                return Err(format!("{from} was being restored when the snapshot was taken").into());
+            }
             Some((group, _)) => group,
             None if from == DEFAULT_KEYSPACE => GroupId::ROOT,
             None => return Err(format!("{} has no keyspace {from}", file.display()).into()),
