@@ -67,6 +67,8 @@ pub struct Core {
     pub(super) groups: BTreeMap<GroupId, Box<Group>>,
     /// Groups that rest and are to wake with one of the next ticks.
     pub(super) roused: BTreeSet<GroupId>,
+    /// Of these, those in which this member is to take over from an absent leader: they wake first.
+    pub(super) inherited: BTreeSet<GroupId>,
     /// Groups in which something may fall due although they rest.
     pub(super) timed: BTreeSet<GroupId>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
@@ -161,6 +163,7 @@ impl Core {
             stop_for: None,
             groups,
             roused: BTreeSet::new(),
+            inherited: BTreeSet::new(),
             timed: BTreeSet::new(),
             peers: BTreeMap::new(),
             root,

@@ -67,18 +67,16 @@ impl Core {
     }
 
     /// Somebody waits for a group that was just created: one of its voters campaigns at once, and again
-    /// with each tick, for the others may hear of the group a moment later. Not group 1's leader, who has
-    /// enough to do.
+    /// with each tick, for the others may hear of the group a moment later. They take turns.
     pub(super) fn lead_newborn(&mut self, group: GroupId) {
-        let (entry, root) = (&self.groups[&group], &self.groups[&GroupId::ROOT]);
+        let entry = &self.groups[&group];
         let is_newborn = entry.soft.term == BOOT_TERM && entry.soft.leader.is_none();
         let is_up = |id| id == self.config.node || self.connected_since(id).is_some();
         if group == GroupId::ROOT || !is_newborn || !quorum::holds(&entry.conf, is_up) {
             return;
         }
-        let busy = root.soft.leader;
-        let voters: Vec<NodeId> =
-            entry.conf.voters.iter().copied().filter(|id| *id != busy).collect();
+        let voters = &entry.conf.voters;
+        let voters: Vec<NodeId> = voters.iter().copied().filter(|id| is_up(*id)).collect();
         let turn = group.0 as usize % voters.len().max(1);
         if voters.get(turn) == Some(&self.config.node) {
             self.host.step(group, Input::Hurry { ticks: 0 });

@@ -21,7 +21,8 @@
 
 use super::core::Core;
 use crate::multiraft::wire::{NodeMessage, Pulse};
-use crate::raft::quorum;
+use crate::raft::{Input, quorum};
+use crate::types::prng::Prng;
 use crate::types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
@@ -49,10 +50,19 @@ impl Core {
     pub(super) fn tick_rest(&mut self) {
         if self.host.silence.tick() {
             self.rouse(|core, group| !core.is_upheld(group));
+            self.inherited =
+                self.roused.iter().copied().filter(|group| self.inherits(*group)).collect();
         }
         for _ in 0..self.config.rests.woken_per_tick {
-            let Some(group) = self.roused.pop_first() else { break };
+            let Some(group) = self.inherited.pop_first().or_else(|| self.roused.pop_first()) else {
+                break;
+            };
+            self.roused.remove(&group);
+            let inherits = !self.host.is_awake(group) && self.inherits(group);
             self.host.wake(group);
+            if inherits && self.config.pre_vote {
+                self.host.step(group, Input::Campaign);
+            }
         }
         if self.groups.len() == 1 || self.removal.is_some() || self.forgot.is_some() {
             return;
@@ -117,11 +127,25 @@ impl Core {
     /// Whether those are present whom the replica's role depends on: its quorum, or its leader.
     fn is_upheld(&self, group: GroupId) -> bool {
         let entry = &self.groups[&group];
-        let is_present = |id| id == self.config.node || self.host.silence.is_present(id);
+        let is_present = |id| self.is_present(id);
         match entry.leads() {
             true => quorum::holds(&entry.conf, is_present),
             false => is_present(entry.soft.leader),
         }
+    }
+
+    /// Whether the group's leader is absent and it is this member's turn to stand first. If all stood at random,
+    /// some of thousands of groups would split their votes again and again.
+    fn inherits(&self, group: GroupId) -> bool {
+        let Some(entry) = self.groups.get(&group) else { return false };
+        let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
+        // Not by the id alone: that has chosen the leader before.
+        let turn = Prng::new(group.0).below(voters().count().max(1) as u64);
+        !self.is_present(entry.soft.leader) && voters().nth(turn as usize) == Some(self.config.node)
+    }
+
+    fn is_present(&self, member: NodeId) -> bool {
+        member == self.config.node || self.host.silence.is_present(member)
     }
 
     fn is_idle(&self, group: GroupId) -> bool {
