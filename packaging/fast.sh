@@ -13,7 +13,7 @@ rm -rf "$work/profiles"
 
 # With a target named, only the program is measured and not what builds it.
 build() { # folder, flags of the compiler
-  RUSTFLAGS=$2 cargo build --release --bin quorate --target "$host" --target-dir "$work/$1"
+  RUSTFLAGS="-Copt-level=3 $2" cargo build --release --bin quorate --target "$host" --target-dir "$work/$1"
 }
 build measured "-Cprofile-generate=$work/profiles"
 cargo bench --features inside --bench versus -- --quorate "$work/measured/$host/release/quorate" \

@@ -26,7 +26,9 @@ build() { # target
     cargo zigbuild --release --features cloud --bin quorate --target "$1"
 }
 profile=$PWD/target/fast/merged.profdata
-if [ -f "$profile" ]; then export RUSTFLAGS="-Cprofile-use=$profile"; fi
+# For every crate, also those that Cargo.toml spares for the sake of a quick build.
+export RUSTFLAGS=-Copt-level=3
+if [ -f "$profile" ]; then RUSTFLAGS+=" -Cprofile-use=$profile"; fi
 
 for arch in "$@"; do
   target=$arch-unknown-linux-musl
