@@ -372,6 +372,8 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     ok(member, &["keyspace", "limit", "a", "--watchers=1"]);
     member.kill();
     member.start();
+    // A write waits for the election; a read that meets it is told that the leader has changed.
+    ok(member, &["put", "started", ""]);
     assert_eq!(row(member, "a")[7], "keys=1 leases=1 watchers=1");
     for keyspace in ["--keyspace=a", "--keyspace=b", "--keyspace=b"] {
         ok(member, &[keyspace, "put", "k", "v"]);

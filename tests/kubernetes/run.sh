@@ -11,7 +11,16 @@
 #   SERVER=FILE             another binary than target/release/quorate
 set -euo pipefail
 cd "$(dirname "$0")"
-. ./build.sh
+root=$(cd ../.. && pwd)
+work=$PWD/.work
+mkdir -p "$work"
+. ../clients/lib.sh
+if [ -z "${SERVER:-}" ]; then
+  (cd "$root" && cargo build --release --bins)
+  SERVER=$root/target/release/quorate
+fi
+cp go.mod main.go "$work/"
+(cd "$work" && go mod tidy >/dev/null 2>"$work/tidy.log" && go build -o kubernetes . ) || { tail -n 5 "$work/tidy.log"; exit 1; }
 
 run=$(mktemp -d /tmp/quorate-kubernetes.XXXXXX)
 cleanup() {
