@@ -25,7 +25,7 @@ use quorate::node::{
     StoreSource, restore,
 };
 use quorate::types::prng::Prng;
-use quorate::types::{GroupId, Incarnation, Member, NodeId, StorageError};
+use quorate::types::{GroupId, Incarnation, Member, NodeId, Phase, StorageError};
 use quorate::wal::WalOptions;
 use std::path::Path;
 use std::sync::Arc;
@@ -108,10 +108,15 @@ impl World {
             Ok(false) => return broken!("restore-no-service", "no leader in a restored cluster"),
             Err(error) => return broken!("restore", error),
         }
-        for group in &groups {
-            if let Err(error) = lab.put(0, *group, b"restored", b"and alive") {
-                return broken!("restore-no-service", format!("group {group}: {error}"));
-            }
+        for &group in &groups {
+            // A keyspace that was suspended comes back so.
+            let phase = lab.live(0).root().catalogue.phase(group);
+            let answer = lab.put(0, group, b"restored", b"and alive");
+            ensure!(
+                answer.is_ok() == (phase == Phase::Serving),
+                "restore-no-service",
+                "group {group}, {phase:?}: {answer:?}"
+            );
         }
         self.report.trace.word(lab.live(0).fingerprint());
         self.keep_apart(&lab)?;

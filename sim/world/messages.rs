@@ -164,7 +164,8 @@ impl World {
             self.report.trace.met(told, self.now_us, Fate::Lost(why));
             return Ok(());
         }
-        if !is_late && receiver != slot.process {
+        // But it needs one, and nobody shakes hands with a member that was wiped.
+        if (!is_late || slot.wiped) && receiver != slot.process {
             self.report.trace.met(told, self.now_us, Fate::Reset);
             return Ok(());
         }

@@ -23,7 +23,13 @@ impl World {
         // Where all who are left are needed, and nobody asks before he stands, votes are split for longer.
         let is_led = |world: &World| world.groups().iter().all(|g| world.leader_of(*g).is_some());
         self.run_to(self.now_us + self.bound_us(), is_led)?;
-        let (terms, restarts) = (self.terms(), self.report.restarts);
+        // The one crash that a run is played for (`Point`) may fall into the rest, and so may the moment at
+        // which a member finds the damage that was done to it.
+        let stops = |world: &World| {
+            let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
+            (world.report.restarts, found.count())
+        };
+        let (terms, stops_before) = (self.terms(), stops(self));
         let idle_ms = |world: &World, m: usize| {
             let live = world.slots[m].live.as_ref();
             // Who has found its data damaged or suspects it does nothing more.
@@ -49,14 +55,16 @@ impl World {
         let unrest = members.iter().find_map(|m| self.unrest(*m));
         ensure!(is_done || unrest.is_none(), "restless", "{}", unrest.unwrap_or_default());
         for &m in &members {
-            self.check_log_length(m)?;
+            // A log that is at work is looked at when it is done.
+            let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
+            if log.is_some_and(|log| log.waiting() == 0 && !log.needs_upkeep()) {
+                self.check_log_length(m)?;
+            }
         }
         self.groups_rest()?;
         let now = self.terms();
-        // The one crash that a run is played for (`Point`) may fall into the rest.
-        let has_crashed = self.report.restarts != restarts;
         ensure!(
-            (now == terms || has_crashed) && !is_spoilt("calm-election"),
+            (now == terms || stops(self) != stops_before) && !is_spoilt("calm-election"),
             "calm-election",
             "terms were {terms:?} and are {now:?}, and nothing has happened"
         );
@@ -76,8 +84,14 @@ impl World {
         for group in self.groups().into_iter().skip(1) {
             let rests =
                 |world: &World| world.awake(group).is_empty() || !world.groups().contains(&group);
-            let rests = self.run_to(self.now_us + self.bound_us(), rests)?;
-            ensure!(rests, "sleepless", "group {group} stays awake on {:?}", self.awake(group));
+            // While one lease after the other ends, the group has work.
+            let leases = |world: &World| world.judges.history.model(group).leases().len();
+            let mut left = leases(self);
+            while !self.run_to(self.now_us + self.bound_us(), rests)? {
+                let before = std::mem::replace(&mut left, leases(self));
+                let awake = self.awake(group);
+                ensure!(left < before, "sleepless", "group {group} stays awake on {awake:?}");
+            }
         }
         Ok(())
     }
