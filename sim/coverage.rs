@@ -124,6 +124,10 @@ impl Coverage {
         *self.probes.entry(name).or_default() += 1;
     }
 
+    pub fn is_news(&self, group: GroupId, m: usize, facet: Facet) -> bool {
+        self.facets.get(&group).and_then(|facets| facets.get(m)) != Some(&facet)
+    }
+
     /// Member `m` has made a step; `faults` is what disturbs the cluster now.
     pub fn step(&mut self, group: GroupId, m: usize, members: usize, facet: Facet, faults: u64) {
         let facets = self.facets.entry(group).or_default();

@@ -16,6 +16,7 @@ use quorate::node::Effect;
 use quorate::node::lanes::log::LogJob;
 use quorate::node::lanes::state::StateJob;
 use quorate::node::lanes::store::StoreJob;
+use quorate::types::map::Map;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
@@ -91,7 +92,7 @@ const SYNC_DIR: u8 = 0x40;
 const DISK: u8 = 0x80;
 
 /// An effect of any kind, by number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind(u8);
 
 impl Kind {
@@ -182,7 +183,7 @@ impl FromStr for Place {
 /// Counts pairs, and knows when a member is to crash.
 #[derive(Default)]
 pub struct Effects {
-    pub pairs: BTreeMap<Pair, PairCount>,
+    pub pairs: Map<Pair, PairCount>,
     /// The member whose step is under way, its newest effect, and how many it has had that were not
     /// the disk's, and that were.
     step: Option<(usize, Kind, [u64; 2])>,
@@ -213,12 +214,11 @@ impl Effects {
 
     /// What the disk has done since: each operation is an effect of the step.
     pub fn drain(&mut self, m: usize, disk: &MemDisk) {
-        let cut = disk.is_off();
         let seen = disk.watched();
         let last = seen.len();
         for (at, kind) in seen.into_iter().enumerate() {
             let Some((pair, _)) = self.next(m, Kind(kind)) else { return };
-            if cut && at + 1 == last {
+            if at + 1 == last && disk.is_off() {
                 self.pairs.entry(pair).or_default().crashed += 1;
             }
         }

@@ -391,10 +391,10 @@ impl Net {
         out
     }
 
-    /// Whether links are cut or slow, in a few bits.
-    pub fn disturbed(&self) -> u64 {
-        let cut = self.links.iter().filter(|l| l.cut.is_some()).count().min(1) as u64;
-        cut | u64::from(self.links.iter().any(|l| l.slow)) << 2
+    /// Whether links between the first `members` are cut or slow, in a few bits.
+    pub fn disturbed(&self, members: usize) -> u64 {
+        let links = self.links.chunks(SLOTS_MAX).take(members).flat_map(|from| &from[..members]);
+        links.fold(0, |bits, link| bits | u64::from(link.cut.is_some()) | u64::from(link.slow) << 2)
     }
 
     /// Whether a message that was sent on `stream` and arrives now gets through.

@@ -16,6 +16,7 @@ use crate::trace::{LogTerms, hash_bytes};
 use crate::votes::Votes;
 use quorate::codec::raft::decode_conf_change;
 use quorate::multiraft::turn::BOOT_INDEX;
+use quorate::types::map::Map;
 use quorate::types::{
     ConfState, Entry, EntryKind, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term,
 };
@@ -132,7 +133,7 @@ pub struct Safety {
     committed: BTreeMap<GroupId, CommittedLog>,
     entries: BTreeMap<GroupId, BTreeMap<(LogIndex, Term), u64>>,
     states: BTreeMap<GroupId, BTreeMap<LogIndex, (u64, NodeId)>>,
-    seen: BTreeMap<(NodeId, GroupId), Seen>,
+    seen: Map<(NodeId, GroupId), Seen>,
     /// What each member's disk holds for sure, by what it has synced.
     durable: BTreeMap<NodeId, BTreeMap<GroupId, LogShape>>,
     /// Groups that are destroyed: whoever knows has given their logs up, and whoever does not know

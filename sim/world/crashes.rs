@@ -125,7 +125,7 @@ impl World {
     pub(super) fn disturbed(&self) -> u64 {
         let phase = self.service.phase.map_or(0, |p| 1 + p as u64);
         let paused = self.slots.iter().filter(|s| s.paused_until_us > self.now_us).count().min(1);
-        self.net.disturbed() | phase << 4 | (paused as u64) << 8
+        self.net.disturbed(self.slots.len()) | phase << 4 | (paused as u64) << 8
     }
 
     /// The point is reached: the disk keeps what its mode says, and the run goes on to its end

@@ -26,6 +26,7 @@ use quorate::types::{
     AnyCommand, ApiError, ClusterId, Command, Entry, EntryKind, GroupId, NodeId, StorageError, Term,
 };
 use quorate::wal::Record;
+use std::collections::BTreeSet;
 
 /// How often a member looks after watchers that no event wakes, as in production.
 pub const UPKEEP_US: u64 = 100 * MS;
@@ -192,13 +193,17 @@ impl World {
     pub fn end_turn(&mut self, m: usize) -> Checked {
         self.step(m, Moment::Turn);
         let effects = self.live(m).end_turn();
-        self.inspect(m)?;
+        let stepped = match effects.first() {
+            Some(Effect::Roles { stepped, .. }) => Some(stepped),
+            _ => None,
+        };
+        self.inspect(m, stepped.filter(|_| self.slots[m].settled))?;
         self.perform(m, effects)
     }
 
-    fn inspect(&mut self, m: usize) -> Checked {
+    /// Looks at a member's replicas: at all, unless it is known to which ones something has happened.
+    fn inspect(&mut self, m: usize, stepped: Option<&BTreeSet<GroupId>>) -> Checked {
         self.tell_state(m);
-        let disturbed = self.disturbed();
         let slot = &self.slots[m];
         let Some(live) = &slot.live else { return Ok(()) };
         ensure!(
@@ -214,11 +219,15 @@ impl World {
             return Ok(());
         }
         let mut filled = true;
-        for group in live.group_ids() {
-            if let Some((said, facet)) = live.said_and_facet(group) {
+        for group in live.member.core.group_ids() {
+            if stepped.is_none_or(|stepped| stepped.contains(&group))
+                && let Some((said, facet)) = live.said_and_facet(group)
+            {
                 filled &= !said.conf.voters.is_empty();
                 self.judges.safety.on_status(slot.process, slot.node, group, &said)?;
-                self.report.coverage.step(group, m, self.slots.len(), facet, disturbed);
+                if self.report.coverage.is_news(group, m, facet) {
+                    self.report.coverage.step(group, m, self.slots.len(), facet, self.disturbed());
+                }
             }
         }
         if !slot.settled {
@@ -490,8 +499,8 @@ impl World {
             Some(LogJob::Sync(_)) => Some(sync_us),
             None => log.needs_upkeep().then_some(sync_us),
         };
-        let is_change = matches!(state.next(now_ms), Some(StateStep::Job(_)));
-        let state_is_due = state.next(now_ms).is_some();
+        let step = if live.busy[1] { None } else { state.next(now_ms) };
+        let (state_is_due, is_change) = (step.is_some(), matches!(step, Some(StateStep::Job(_))));
         let store_us = match store.next() {
             Some(StoreStep::Job(_)) => Some(write_us),
             Some(StoreStep::Checkpoint) => Some(sync_us),
@@ -506,7 +515,7 @@ impl World {
             let delay = self.disk_us(m, base_us);
             self.after(delay, Event::Work { m, p, work: Work::Log });
         }
-        if state_is_due && !busy[1] {
+        if state_is_due {
             if is_change {
                 self.stall_apply(m);
             }

@@ -63,7 +63,7 @@ impl World {
         let sender = (self.slots[from].incarnation, self.slots[from].wiped);
         let flights = self.net.send(self.now_us, from, to, &what, &mut self.report.faults);
         // What arrives is what the bytes say.
-        let mut bytes = BytesMut::new();
+        let mut bytes = BytesMut::with_capacity(256);
         what.encode(&mut bytes);
         if is_spoilt("codec")
             && let Some(last) = bytes.last_mut()

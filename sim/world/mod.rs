@@ -5,6 +5,7 @@
 //! any two of them a member can crash, and everything it had not synced is then in doubt. The
 //! clock moves only between events; nothing else is allowed to know the time.
 
+mod calendar;
 mod callers;
 mod clients;
 pub mod clock;
@@ -45,13 +46,13 @@ use crate::seed;
 use crate::tape::Script;
 use crate::trace::Trace;
 use crate::workload::{Client, Promises};
+use calendar::Calendar;
 use clients::Calls;
 use compare::HashKvs;
 use decisions::Decisions;
 use quorate::node::{Action, StopReason};
 use quorate::types::NodeId;
 use quorate::types::prng::Prng;
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
@@ -76,14 +77,6 @@ pub struct World {
     pub judges: Judges,
     pub decisions: Decisions,
     pub report: Report,
-}
-
-/// What happens next, and when.
-#[derive(Default)]
-struct Calendar {
-    seq: u64,
-    /// By time, rank and number.
-    queue: BTreeMap<(u64, u8, u64), Event>,
 }
 
 /// Who says that something is wrong.
@@ -136,7 +129,7 @@ fn play_world(mut world: World) -> Outcome {
     let tape = world.take_tape();
     Outcome {
         tape,
-        pairs: std::mem::take(&mut world.report.effects.pairs),
+        pairs: world.report.effects.pairs.drain().collect(),
         places: world.report.effects.places.take().unwrap_or_default(),
         point_reached: world.decisions.point.is_none(),
         states: std::mem::take(&mut world.report.coverage.states),
@@ -217,9 +210,7 @@ impl World {
         {
             self.report.trace.work_begins(self.now_us, *m, work.name());
         }
-        self.calendar.seq += 1;
-        let place = (at_us.max(self.now_us), event.rank(), self.calendar.seq);
-        self.calendar.queue.insert(place, event);
+        self.calendar.plan(at_us.max(self.now_us), event);
     }
     pub fn after(&mut self, delay_us: u64, event: Event) {
         self.at(self.now_us + delay_us, event);
@@ -290,7 +281,7 @@ impl World {
 
     /// Plays events up to a point in time.
     pub fn run_until(&mut self, end_us: u64) -> Checked {
-        while self.calendar.queue.first_key_value().is_some_and(|(at, _)| at.0 <= end_us) {
+        while self.calendar.next_us().is_some_and(|at_us| at_us <= end_us) {
             self.next_event()?;
         }
         self.advance(end_us);
@@ -312,7 +303,7 @@ impl World {
         mut done: impl FnMut(&World) -> bool,
     ) -> Result<bool, Violation> {
         while !done(self) {
-            if self.calendar.queue.first_key_value().is_none_or(|(at, _)| at.0 > end_us) {
+            if self.calendar.next_us().is_none_or(|at_us| at_us > end_us) {
                 self.advance(end_us);
                 self.settle_noise();
                 return Ok(done(self));
@@ -324,7 +315,7 @@ impl World {
     }
 
     fn next_event(&mut self) -> Checked {
-        let Some(((at_us, ..), event)) = self.calendar.queue.pop_first() else { return Ok(()) };
+        let Some((at_us, event)) = self.calendar.take() else { return Ok(()) };
         self.advance(at_us);
         let (kind, target) = event.place();
         if let Some((m, p)) = target {

@@ -414,8 +414,13 @@ impl Space {
         // Every page of the file is used, held, or free; and what is held has somebody to free it.
         assert_eq!(used + held + self.free, self.pages, "pages used, held and free");
         let deferred = self.deferred.iter().flat_map(|(_, extents)| extents);
-        let deferred: u64 = deferred.map(|(_, pages)| u64::from(*pages)).sum();
-        assert_eq!(held, deferred, "pages held, and those that a checkpoint did without");
+        // Under an old view these are the extents of many checkpoints.
+        let deferred = deferred.map(|(_, pages)| u64::from(*pages));
+        debug_assert_eq!(
+            held,
+            deferred.sum::<u64>(),
+            "pages held, and those that a checkpoint did without"
+        );
         Sealed {
             images,
             index: self.index,
@@ -491,11 +496,11 @@ impl StoredMap {
             let bits = pager.read_extent(&at)?;
             check(&bits, CHUNK_MAGIC, chunk as u32, &at, "chunk")?;
             let first = chunk as u64 * CHUNK_PAGES;
-            for (i, byte) in
-                bits[HEADER_BYTES..PAGE_BYTES].iter().enumerate().filter(|it| *it.1 != 0)
-            {
-                for bit in (0..8).filter(|bit| byte >> bit & 1 != 0) {
-                    map.used.set(first + i as u64 * 8 + bit, true);
+            for (i, word) in bits[HEADER_BYTES..PAGE_BYTES].as_chunks().0.iter().enumerate() {
+                let mut word = u64::from_le_bytes(*word);
+                while word != 0 {
+                    map.used.set(first + i as u64 * 64 + u64::from(word.trailing_zeros()), true);
+                    word &= word - 1;
                 }
             }
             map.chunks.push(Some(at));

@@ -355,9 +355,8 @@ impl Host {
 
     /// Everything that can happen next save the batch: a caller that answers some of it with new
     /// inputs at once gets what they lead to into the same batch.
-    pub fn drain(&mut self) -> Turn {
-        let mut turn = std::mem::take(&mut self.turn);
-        let slots = &mut self.slots;
+    pub fn drain(&mut self) -> Option<Turn> {
+        let (turn, slots) = (&mut self.turn, &mut self.slots);
         self.waiting.retain(|&group| {
             let slot = slots.get_mut(&group).expect("who ends waits for nothing");
             let mut ready = slot.waiting.partition_point(|entry| entry.index <= slot.durable);
@@ -376,7 +375,7 @@ impl Host {
             !slot.waiting.is_empty()
         });
         self.messages_out += turn.messages.len() as u64;
-        turn
+        (!turn.is_empty()).then(|| std::mem::take(turn))
     }
 
     /// Closes the forming batch, if something in it is waited for and none is in flight.
@@ -405,9 +404,9 @@ impl Host {
     /// What holds at the end of every turn. Only tests and the simulator look at groups to which nothing
     /// has happened.
     fn check(&self) {
-        let due: Vec<&GroupId> = match cfg!(debug_assertions) {
-            true => self.slots.keys().collect(),
-            false => self.forming.groups.union(&self.waiting).collect(),
+        let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
+            true => &mut self.slots.keys(),
+            false => &mut self.forming.groups.iter().chain(&self.waiting),
         };
         for group in due {
             let slot = &self.slots[group];

@@ -9,19 +9,21 @@ use std::collections::BTreeMap;
 /// Where a frame is cut: far enough below the bound that the largest message still fits.
 const FRAME_BYTES_GOAL: usize = FRAME_BYTES_MAX / 4;
 const MESSAGE_OVERHEAD: usize = 64;
+/// Peers come and go.
+const LISTS_KEPT_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub struct Outbox {
-    peers: BTreeMap<NodeId, Vec<NodeMessage>>,
-    /// Bytes of the open raft frame per peer, if its newest message is one.
-    open: BTreeMap<NodeId, usize>,
+    /// Each peer's frames, and the bytes of the newest one if it holds raft's messages. The lists stay from
+    /// turn to turn.
+    peers: BTreeMap<NodeId, (Vec<NodeMessage>, usize)>,
+    is_filled: bool,
 }
 
 impl Outbox {
     pub fn raft(&mut self, message: Message) {
-        let (to, bytes) = (message.to, size(&message));
-        let frames = self.peers.entry(to).or_default();
-        let open = self.open.entry(to).or_insert(0);
+        let bytes = size(&message);
+        let (frames, open) = self.of(message.to);
         if let Some(NodeMessage::Raft(messages)) = frames.last_mut()
             && *open + bytes <= FRAME_BYTES_GOAL
         {
@@ -35,7 +37,7 @@ impl Outbox {
 
     pub fn other(&mut self, to: NodeId, message: NodeMessage) {
         // In front of the raft frame it would cut in two; nothing depends on their order.
-        let frames = self.peers.entry(to).or_default();
+        let (frames, _) = self.of(to);
         let at = match frames.last() {
             Some(NodeMessage::Raft(_)) => frames.len() - 1,
             _ => frames.len(),
@@ -43,13 +45,22 @@ impl Outbox {
         frames.insert(at, message);
     }
 
-    pub fn drain(&mut self) -> Vec<(NodeId, NodeMessage)> {
-        self.open.clear();
-        let peers = std::mem::take(&mut self.peers);
-        peers
-            .into_iter()
-            .flat_map(|(to, frames)| frames.into_iter().map(move |f| (to, f)))
-            .collect()
+    fn of(&mut self, to: NodeId) -> &mut (Vec<NodeMessage>, usize) {
+        self.is_filled = true;
+        self.peers.entry(to).or_default()
+    }
+
+    /// Hands out all frames, by peer.
+    pub fn drain(&mut self, mut send: impl FnMut(NodeId, NodeMessage)) {
+        if !std::mem::take(&mut self.is_filled) {
+            return;
+        }
+        for (&to, (frames, _)) in &mut self.peers {
+            frames.drain(..).for_each(|frame| send(to, frame));
+        }
+        if self.peers.len() > LISTS_KEPT_MAX {
+            self.peers.clear();
+        }
     }
 }
 

@@ -265,21 +265,17 @@ impl Core {
         // dropped waits for the next tick or leader.
         loop {
             self.flush();
-            let turn = self.host.drain();
-            if turn.is_empty() {
-                break;
-            }
+            let Some(turn) = self.host.drain() else { break };
             self.digest(turn);
         }
         let mut effects = std::mem::take(&mut self.out);
         effects.extend(self.host.seal().map(|batch| Effect::Log(LogJob::Write(batch))));
-        let frames = self.outbox.drain().into_iter();
-        effects.extend(frames.map(|(to, message)| Effect::Send { to, message }));
+        self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
         self.finish_stop();
         effects.extend(self.stop_for.take().map(Effect::Stop));
         if !effects.is_empty() || !self.roles.is_empty() {
             let (roles, stepped) = (std::mem::take(&mut self.roles), self.host.take_stepped());
-            effects.push(Effect::Roles { roles, stepped });
+            effects.insert(0, Effect::Roles { roles, stepped });
         }
         effects.sort_by_key(Effect::place);
         self.check();
@@ -556,6 +552,9 @@ impl Core {
 
     /// Hands what has gathered to the groups.
     fn flush(&mut self) {
+        if self.asking.is_empty() {
+            return;
+        }
         let (now, asking) = (self.now_ms, std::mem::take(&mut self.asking));
         for id in asking {
             let Some(group) = self.groups.get_mut(&id) else { continue };

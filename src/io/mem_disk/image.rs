@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 /// The unit of sharing; also what a real kernel writes back, see `MemDisk`'s failed sync.
 pub const PAGE_BYTES: usize = 4096;
+static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 #[derive(Clone, Debug, Default)]
 pub struct Image {
     /// `None`, and every page after the last one, is zeros. Nothing but zeros lies beyond `len`.
-    pages: Vec<Option<Arc<[u8; PAGE_BYTES]>>>,
+    pages: Arc<Vec<Option<Arc<[u8; PAGE_BYTES]>>>>,
     len: u64,
 }
 
@@ -37,32 +38,34 @@ impl Image {
 
     /// Writes, growing the file if it must.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) {
+        let pages = Arc::make_mut(&mut self.pages);
         let mut done = 0;
         while done < bytes.len() {
             let (page, at) = split(offset + done as u64);
             let n = (PAGE_BYTES - at).min(bytes.len() - done);
             let part = &bytes[done..done + n];
             done += n;
-            if page >= self.pages.len() {
-                if part.iter().all(|b| *b == 0) {
-                    continue;
-                }
-                self.pages.resize(page + 1, None);
-            }
-            let slot = &mut self.pages[page];
-            if slot.is_none() && part.iter().all(|b| *b == 0) {
+            if pages.get(page).is_none_or(Option::is_none) && *part == ZEROS[..n] {
                 continue;
             }
-            let bytes = slot.get_or_insert_with(|| Arc::new([0; PAGE_BYTES]));
-            Arc::make_mut(bytes)[at..at + n].copy_from_slice(part);
+            if page >= pages.len() {
+                pages.resize(page + 1, None);
+            }
+            if n == PAGE_BYTES {
+                pages[page] = Arc::<[u8]>::from(part).try_into().ok();
+            } else {
+                let bytes = pages[page].get_or_insert_with(|| Arc::new(ZEROS));
+                Arc::make_mut(bytes)[at..at + n].copy_from_slice(part);
+            }
         }
         self.len = self.len.max(offset + bytes.len() as u64);
     }
 
     pub fn set_len(&mut self, len: u64) {
         let (page, at) = split(len);
-        self.pages.truncate(if at == 0 { page } else { page + 1 });
-        if let Some(Some(bytes)) = self.pages.get_mut(page)
+        let pages = Arc::make_mut(&mut self.pages);
+        pages.truncate(if at == 0 { page } else { page + 1 });
+        if let Some(Some(bytes)) = pages.get_mut(page)
             && bytes[at..].iter().any(|b| *b != 0)
         {
             Arc::make_mut(bytes)[at..].fill(0);
@@ -77,15 +80,16 @@ impl Image {
             return;
         }
         let (first, last) = (split(offset).0, split(offset + len - 1).0);
+        let pages = Arc::make_mut(&mut self.pages);
         for page in first..=last {
             match from.pages.get(page) {
                 Some(shared @ Some(_)) => {
-                    if page >= self.pages.len() {
-                        self.pages.resize(page + 1, None);
+                    if page >= pages.len() {
+                        pages.resize(page + 1, None);
                     }
-                    self.pages[page].clone_from(shared);
+                    pages[page].clone_from(shared);
                 }
-                _ if page < self.pages.len() => self.pages[page] = None,
+                _ if page < pages.len() => pages[page] = None,
                 _ => {}
             }
         }

@@ -466,9 +466,8 @@ impl MemDisk {
     /// How many files there are below `dir`, and how long they are together.
     pub fn used_below(&self, dir: impl AsRef<Path>) -> (usize, u64) {
         let state = self.state();
-        let dir = normal(dir.as_ref());
         // Byte by byte: this is asked often, and a path taken apart into names costs ten times that.
-        let dir = dir.as_os_str().as_encoded_bytes();
+        let dir = dir.as_ref().as_os_str().as_encoded_bytes();
         let is_below = |path: &PathBuf| {
             let rest = path.as_os_str().as_encoded_bytes().strip_prefix(dir);
             rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
@@ -611,7 +610,7 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 
 /// One spelling per path: without `.` and with `..` resolved.
 fn normal(path: &Path) -> PathBuf {
-    let mut out = PathBuf::new();
+    let mut out = PathBuf::with_capacity(path.as_os_str().len());
     for part in path.components() {
         match part {
             Component::CurDir | Component::Prefix(_) => {}

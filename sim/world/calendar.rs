@@ -1,0 +1,39 @@
+//! What is going to happen, in the one order that a seed has: by time, by rank, then as it was planned.
+
+use super::event::Event;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+#[derive(Default)]
+pub struct Calendar {
+    planned: u64,
+    /// Time, rank and number as one number, and where in `events` it is: they are too large to be moved about.
+    order: BinaryHeap<Reverse<(u128, usize)>>,
+    events: Vec<Option<Event>>,
+    free: Vec<usize>,
+}
+
+impl Calendar {
+    pub fn plan(&mut self, at_us: u64, event: Event) {
+        self.planned += 1;
+        let turn = u64::from(event.rank()) << 63 | self.planned;
+        let place = self.free.pop().unwrap_or_else(|| {
+            self.events.push(None);
+            self.events.len() - 1
+        });
+        self.events[place] = Some(event);
+        self.order.push(Reverse((u128::from(at_us) << 64 | u128::from(turn), place)));
+    }
+
+    /// When the next event is due.
+    pub fn next_us(&self) -> Option<u64> {
+        self.order.peek().map(|Reverse((when, _))| (when >> 64) as u64)
+    }
+
+    pub fn take(&mut self) -> Option<(u64, Event)> {
+        let at_us = self.next_us()?;
+        let Reverse((_, place)) = self.order.pop()?;
+        self.free.push(place);
+        Some((at_us, self.events[place].take().expect("it was planned")))
+    }
+}
