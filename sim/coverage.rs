@@ -63,6 +63,7 @@ const NOTES: &[&str] = &[
 const NEWS: &[&str] = &[
     "AlarmDisarmed",
     "AlarmRaised",
+    "KeyspaceMoves",
     "Leader",
     "LostLeader",
     "MemberAdded",

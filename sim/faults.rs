@@ -112,6 +112,7 @@ faults! {
     GroupCreate "group-create": "a keyspace begins while clients use the others",
     GroupDestroy "group-destroy": "a keyspace ends while clients use it, or while its state is being fetched",
     GroupSuspend "group-suspend": "a keyspace refuses its clients for a while, and none of its leases ends",
+    GroupMove "group-move": "keyspaces on some members only are pinned, drained and spread, and leave who is away",
     // Whole servers only (tier 2).
     Stop "stop": "a server is asked to stop as by SIGTERM, and does in time",
     LostAnswer "lost-answer": "a member has answered and the client never hears of it",
@@ -563,6 +564,7 @@ impl Nemesis {
             | Fault::RollingRestart
             | Fault::GroupCreate
             | Fault::GroupDestroy
+            | Fault::GroupMove
             | Fault::GroupSuspend) => Act::Members { fault: about, draw: c },
             property => unreachable!("{} is not an act (is_act)", property.name()),
         })

@@ -45,7 +45,7 @@ impl World {
 
     /// How long a state takes to fetch, chunk by chunk: with chunks of 512 bytes that is most of
     /// the time a newcomer needs.
-    fn fetch_us(&self) -> u64 {
+    pub fn fetch_us(&self) -> u64 {
         let bytes = self.slots.iter().map(|slot| slot.disk.used_below(STORE).1).max().unwrap_or(0);
         let delay = self.plan.delay;
         let round_us = 2 * (delay.min_us + 2 * delay.mean_us) + CHUNK_READ_US;
@@ -58,6 +58,8 @@ impl World {
         self.heal_all()?;
         self.serve_again()?;
         self.calls.are_over = true;
+        self.moves_end()?;
+        self.holder_dies()?;
         self.settle()?;
         self.make_room()?;
         // At once: leases go on to end as time goes by.
@@ -78,6 +80,7 @@ impl World {
         }
         self.rot_while_off();
         self.read_everything()?;
+        self.moves_end()?;
         self.settle()?;
         self.compare_with_model()?;
         self.watchers_catch_up(self.bound_us())?;
@@ -184,7 +187,7 @@ impl World {
                 && root.departing.is_none()
                 && w.is_membership_quiet()
                 && groups.iter().all(|group| !w.judges.safety.confs.newest(*group).is_joint())
-                && w.slots.iter().all(|slot| {
+                && w.slots.iter().enumerate().all(|(m, slot)| {
                     let Some(live) = &slot.live else {
                         return slot.is_gone();
                     };
@@ -193,6 +196,7 @@ impl World {
                     if !root.members.contains_key(&slot.node) {
                         return !slot.wiped && !live.root().members.contains_key(&slot.node);
                     }
+                    let groups = w.groups_on(m);
                     !slot.wiped
                         && live.group_ids() == groups
                         && groups.iter().all(|&group| {
@@ -250,7 +254,7 @@ impl World {
         let mut hashes = BTreeMap::new();
         // One that was removed and stays for a while has what there was until then.
         for m in (0..self.slots.len()).filter(|m| !self.is_removed(*m)).collect::<Vec<_>>() {
-            for group in self.groups() {
+            for group in self.groups_on(m) {
                 let Some(live) = &self.slots[m].live else { continue };
                 let model = self.judges.history.model(group);
                 let found = match live.contents(group, &everything) {

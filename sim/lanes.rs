@@ -220,6 +220,9 @@ impl World {
         if let Some(root) = &batch.root {
             self.on_root(m, batch.index, root)?;
         }
+        if batch.root.is_some() || !batch.confs.is_empty() {
+            self.check_holders()?;
+        }
         self.compare_replica(m, group, index)?;
         self.keeps_to_quota(m)
     }

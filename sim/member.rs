@@ -148,6 +148,7 @@ impl Live {
         core.tick_ms = plan.tick_us / 1000;
         core.election_ticks = plan.election_ticks;
         core.healthy_ms = 5 * core.tick_ms;
+        core.lost_ms = core.election_ms() * (1 + plan.seed % 4);
         core.learners_max = 2;
         // In a third of the seeds the rest of leases is told often.
         let mut draw = quorate::types::prng::Prng::stream(plan.seed, "lease-checkpoints");
@@ -274,6 +275,11 @@ impl Live {
         let mut room = WatchRoom::new(revision, plan.progress_ms);
         room.set_bounds(plan.buffer_bytes, plan.records);
         self.rooms.insert(group, room);
+    }
+    /// The group has moved away.
+    pub fn forget(&mut self, group: GroupId) {
+        self.rooms.remove(&group);
+        self.tokens.remove(&group);
     }
     /// Follows what was applied with the tokens.
     pub fn follow_tokens(

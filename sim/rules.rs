@@ -89,6 +89,8 @@ rules! {
     "restless": "who has nothing to do saves what it has and removes what is compacted",
     "sleepless": "a further group that nobody uses comes to rest on all its members",
     "overslept": "a group that rests finds another leader when its own is lost, though nobody asks it for anything",
+    "copy-dropped": "no replica is ended while its member is in the group's configuration",
+    "misplaced": "in the calm a keyspace comes to have its copies where they should be, and no others",
     "calm-election": "while all is well nobody stands for election",
     "answered-twice": "one place in the log answers one call",
     "acked-not-committed": "what is answered is committed",

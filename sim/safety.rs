@@ -388,6 +388,16 @@ impl Safety {
     /// A batch is about to be written: from here on a crash may leave any of it, or nothing.
     pub fn on_write(&mut self, node: NodeId, records: &[Record]) {
         self.unsynced.entry(node).or_default().extend_from_slice(records);
+        for record in records {
+            // If the group comes back to the member, that is another replica.
+            if let Record::DropGroup { group } = record {
+                self.seen.remove(&(node, *group));
+            }
+        }
+    }
+
+    pub fn has_log(&self, node: NodeId, group: GroupId) -> bool {
+        self.durable.get(&node).is_some_and(|logs| logs.contains_key(&group))
     }
 
     /// A sync has returned: all that was written before it is durable.

@@ -49,7 +49,10 @@ impl Swarm {
         let mut faults = BTreeMap::new();
         for fault in Fault::ALL.iter().copied().filter(|fault| !fault.is_of_servers()) {
             let draw = seed.stream(fault.name()).next_u64();
-            if fault.is_act() {
+            if fault == Fault::GroupMove {
+                // In its theme alone.
+                faults.insert(fault, false);
+            } else if fault.is_act() {
                 ranked.push((draw, fault));
             } else {
                 let one_in = if fault.is_rare() { 8 } else { 3 };

@@ -22,6 +22,9 @@ pub enum Theme {
     /// Logs keep next to nothing, so that whoever was away fetches the states of all groups at
     /// once, from leaders that come and go.
     Fetches,
+    /// Keyspaces go from member to member and back. Nothing is lost for good, and no quorum is chosen: the
+    /// cluster might move the only copy there a moment later.
+    Moves,
 }
 
 /// Acts about members, and what may fall in the middle of a change.
@@ -91,6 +94,27 @@ const FETCHES: &[Fault] = &[
     Fault::GroupDestroy,
 ];
 
+const MOVES: &[Fault] = &[
+    Fault::Minority,
+    Fault::IsolateLeader,
+    Fault::Partition,
+    Fault::GroupPartition,
+    Fault::OneWay,
+    Fault::Crash,
+    Fault::CrashBetween,
+    Fault::CrashInWrite,
+    Fault::CrashRare,
+    Fault::Pause,
+    Fault::Transfer,
+    Fault::SlowLink,
+    Fault::SlowDisk,
+    Fault::AddVoter,
+    Fault::Remove,
+    Fault::Replace,
+    Fault::RollingRestart,
+    Fault::GroupDestroy,
+];
+
 impl Theme {
     pub fn new(seed: &Seed) -> Theme {
         match seed.stream("theme").below(10) {
@@ -98,6 +122,7 @@ impl Theme {
             2 => Theme::Turns,
             3 => Theme::Leases,
             4 => Theme::Fetches,
+            5 => Theme::Moves,
             _ => Theme::None,
         }
     }
@@ -133,6 +158,11 @@ impl Theme {
                 let chosen = take(&mut rng, TURNS, (1, 2));
                 faults.insert(Fault::TurnReplay, rng.chance(1, 2));
                 chosen
+            }
+            Theme::Moves => {
+                faults.extend([(Fault::CoreOnly, false), (Fault::StandAlone, false)]);
+                faults.extend([(Fault::GroupMove, true), (Fault::LateReplay, rng.chance(1, 2))]);
+                take(&mut rng, MOVES, (1, 7))
             }
             Theme::Leases => {
                 faults.insert(Fault::DropClass, rng.chance(1, 3));
@@ -185,6 +215,12 @@ impl Theme {
                 plan.in_step = pick(&[0, 1]) == 1;
                 // So slow that a group may be destroyed by a batch in front of its state.
                 plan.apply_us = pick(&[300, 3_000, 20_000, 60_000]);
+            }
+            Theme::Moves => {
+                plan.members = pick(&[3, 4, 4, 5]) as usize;
+                (plan.groups, plan.quota_bytes) = (1, 0);
+                plan.tick_us = 20 * MS;
+                plan.think_us = pick(&[10, 40]) * MS;
             }
             Theme::Leases => {
                 plan.lease_keepers = pick(&[3, 5, 8]);

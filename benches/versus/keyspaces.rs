@@ -61,7 +61,8 @@ async fn connect(cluster: &Cluster, member: usize) -> Connection {
 }
 
 async fn create(member: &Connection, name: &str, quota_bytes: u64) {
-    let request = own::KeyspaceCreateRequest { name: name.into(), quota_bytes, to_load: false };
+    let request =
+        own::KeyspaceCreateRequest { name: name.into(), quota_bytes, ..Default::default() };
     let made = member.call::<_, own::Keyspace>("/quorate.Keyspaces/Create", &request);
     made.await.expect("a keyspace");
 }

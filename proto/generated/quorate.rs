@@ -23,6 +23,32 @@ impl ::prost::Name for KeyspaceLimits {
         "/quorate.KeyspaceLimits".into()
     }
 }
+/// Members by their ids, ascending.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspacePlacement {
+    #[prost(uint64, tag = "1")]
+    pub copies: u64,
+    /// Where they were asked to be.
+    #[prost(uint64, repeated, tag = "2")]
+    pub pins: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "3")]
+    pub homes: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "4")]
+    pub moving_to: ::prost::alloc::vec::Vec<u64>,
+    /// Of its newest move, for people.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for KeyspacePlacement {
+    const NAME: &'static str = "KeyspacePlacement";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspacePlacement".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspacePlacement".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Keyspace {
     #[prost(string, tag = "1")]
@@ -34,7 +60,10 @@ pub struct Keyspace {
     pub quota_bytes: u64,
     #[prost(message, optional, tag = "9")]
     pub limits: ::core::option::Option<KeyspaceLimits>,
-    /// The rest is as the asked member has it.
+    /// Absent if it is on every member.
+    #[prost(message, optional, tag = "10")]
+    pub placement: ::core::option::Option<KeyspacePlacement>,
+    /// The rest is as one member has it. In a list of all, revision 0 says that it is not on the asked one.
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
     #[prost(uint64, tag = "5")]
@@ -67,6 +96,9 @@ pub struct KeyspaceCreateRequest {
     /// It begins as LOADING, and there must be none of the name.
     #[prost(bool, tag = "3")]
     pub to_load: bool,
+    /// On so many members, up to 7; 0 is on all, for good.
+    #[prost(uint64, tag = "4")]
+    pub copies: u64,
 }
 impl ::prost::Name for KeyspaceCreateRequest {
     const NAME: &'static str = "KeyspaceCreateRequest";
@@ -119,6 +151,11 @@ pub struct KeyspaceChangeRequest {
     pub phase: ::core::option::Option<i32>,
     #[prost(message, optional, tag = "4")]
     pub limits: ::core::option::Option<KeyspaceLimits>,
+    #[prost(uint64, optional, tag = "5")]
+    pub copies: ::core::option::Option<u64>,
+    /// With copies: as many members, or none for wherever is best.
+    #[prost(uint64, repeated, tag = "6")]
+    pub pins: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for KeyspaceChangeRequest {
     const NAME: &'static str = "KeyspaceChangeRequest";
@@ -196,6 +233,72 @@ impl ::prost::Name for KeyspaceLoadRequest {
         "/quorate.KeyspaceLoadRequest".into()
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SitesRequest {
+    #[prost(uint64, tag = "1")]
+    pub member: u64,
+    #[prost(string, optional, tag = "2")]
+    pub zone: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(bool, optional, tag = "3")]
+    pub drained: ::core::option::Option<bool>,
+}
+impl ::prost::Name for SitesRequest {
+    const NAME: &'static str = "SitesRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.SitesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.SitesRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Site {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub drained: bool,
+    /// Near its quota or the end of its disk: it gets no more copies.
+    #[prost(bool, tag = "5")]
+    pub full: bool,
+    /// As the asked member sees it.
+    #[prost(bool, tag = "6")]
+    pub away: bool,
+    #[prost(uint64, tag = "7")]
+    pub copies: u64,
+}
+impl ::prost::Name for Site {
+    const NAME: &'static str = "Site";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.Site".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.Site".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SitesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub sites: ::prost::alloc::vec::Vec<Site>,
+    /// Keyspaces on their way.
+    #[prost(uint64, tag = "2")]
+    pub moving: u64,
+}
+impl ::prost::Name for SitesResponse {
+    const NAME: &'static str = "SitesResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.SitesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.SitesResponse".into()
+    }
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum KeyspacePhase {
@@ -235,7 +338,8 @@ crate::api::grpc::service! {
     unary { "Create" create(KeyspaceCreateRequest) -> Keyspace; "List"
     list(KeyspaceListRequest) -> KeyspaceListResponse; "Change"
     change(KeyspaceChangeRequest) -> Keyspace; "Delete" delete(KeyspaceDeleteRequest) ->
-    KeyspaceDeleteResponse; "Load" load(KeyspaceLoadRequest) -> Keyspace; } server_stream
-    { "Export" export(KeyspaceExportRequest) -> crate
-    ::api::proto::etcdserverpb::SnapshotResponse; } bidi_stream {}
+    KeyspaceDeleteResponse; "Load" load(KeyspaceLoadRequest) -> Keyspace; "Sites"
+    sites(SitesRequest) -> SitesResponse; } server_stream { "Export"
+    export(KeyspaceExportRequest) -> crate ::api::proto::etcdserverpb::SnapshotResponse;
+    } bidi_stream {}
 }

@@ -137,7 +137,10 @@ impl World {
             }
         }
         for (&group, listed) in &root.catalogue.groups {
-            let Listed { born, keyspace, .. } = &**listed;
+            let Listed { born, keyspace, placement, .. } = &**listed;
+            if placement.as_ref().is_some_and(|it| !it.left.is_empty()) {
+                self.report.faults.mattered(Fault::GroupMove);
+            }
             if keyspace.phase != Phase::Serving {
                 self.report.faults.mattered(Fault::GroupSuspend);
                 self.service.groups.retain(|serving| *serving != group);
@@ -377,6 +380,9 @@ impl World {
     /// Carries one of the acts on members and groups out.
     pub(super) fn change_members(&mut self, fault: Fault, draw: u64) {
         self.chaos.roster.rng = Prng::new(draw);
+        if fault == Fault::GroupMove {
+            return self.move_something(draw);
+        }
         if self.asked().is_some() {
             return;
         }
@@ -596,7 +602,7 @@ impl World {
         }
     }
 
-    fn ask_catalogue_in(&mut self, delay: u64, fault: Fault, command: RootCommand) {
+    pub(super) fn ask_catalogue_in(&mut self, delay: u64, fault: Fault, command: RootCommand) {
         let up = self.up();
         if up.is_empty() {
             return;

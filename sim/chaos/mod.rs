@@ -11,6 +11,7 @@ mod foreign;
 mod identity;
 mod inherited;
 mod members;
+mod moves;
 mod network;
 mod process;
 mod quorum;

@@ -7,6 +7,7 @@ pub(super) use control::self_check;
 use super::WatchPlan;
 use super::judge::{Wanted, all_different};
 use crate::callers::{Credential, USERS};
+use crate::faults::Fault;
 use crate::model::Model;
 use crate::plan::{Plan, key};
 use crate::safety::{Checked, Violation, broken, ensure};
@@ -107,7 +108,8 @@ pub struct Watcher {
 impl Watcher {
     pub fn new(plan: &Plan, id: u64) -> Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
-        let group = GroupId(1 + rng.below(plan.groups));
+        // The next group to come is one that moves.
+        let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::GroupMove)));
         let member = rng.below(plan.members as u64) as usize;
         let slow = rng.chance(1, 3);
         let mut person = plan.stream(&format!("person-of-watcher-{id}"));

@@ -181,6 +181,11 @@ impl World {
         waited: bool,
     ) -> Checked {
         let token = Token(call);
+        let live = self.live(m);
+        if group != GroupId::ROOT && live.has_state(group) && live.applied(group) == LogIndex::ZERO
+        {
+            return self.refuse(call, ApiError::KeyspaceElsewhere, true);
+        }
         let caller = match self.who(m, group, &by)? {
             Who::Is(caller) => caller,
             Who::NotYet if !waited => {

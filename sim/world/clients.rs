@@ -68,7 +68,8 @@ impl World {
         call: Call,
         patience_us: u64,
     ) -> CallId {
-        let m = self.clients[c].member;
+        let m = self.relayed(self.clients[c].member, group);
+        self.clients[c].member = m;
         let plan = self.plan.clone();
         let by = self.clients[c].credential(&plan, group, &call);
         let id = self.judges.history.begin(self.now_us, group, call.clone());

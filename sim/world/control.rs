@@ -370,6 +370,14 @@ fn room() {
             world.rests()
         });
     }
+    for rule in ["copy-dropped", "misplaced"] {
+        seen(rule, |world| {
+            Rc::make_mut(&mut world.plan).faults.insert(Fault::GroupMove, true);
+            world.place_first();
+            calm(world)?;
+            world.moves_end()
+        });
+    }
     let never = [("sleepless", (u32::MAX, 1)), ("overslept", (1, 0))];
     for (rule, never) in never {
         collected(rule, |spoilt| {

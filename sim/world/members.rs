@@ -162,7 +162,7 @@ impl World {
                 self.tell_after(500, other, Action::PeerDown { peer: node });
             }
         }
-        self.break_streams(m);
+        self.break_streams(m, None);
         // Clients lose their connection.
         for c in 0..self.clients.len() {
             let lost: Vec<_> = self.clients[c].open.iter().filter(|(_, o)| o.member == m).collect();
@@ -232,7 +232,7 @@ impl World {
         }
         if !slot.settled {
             let there = live.group_ids();
-            let all = self.groups().iter().all(|group| there.contains(group));
+            let all = self.groups_on(m).iter().all(|group| there.contains(group));
             self.slots[m].settled = filled && all;
         }
         Ok(())
@@ -328,6 +328,10 @@ impl World {
             }
             Some(Effect::Root(root)) => {
                 self.live(m).follow_root(&root);
+                for (group, _) in root.catalogue.left_by(node) {
+                    self.live(m).forget(group);
+                    self.break_streams(m, Some(group));
+                }
                 // No stream to a removed member is kept.
                 for id in &root.removed {
                     self.disconnect(m, *id);

@@ -249,6 +249,9 @@ impl World {
             self.plan_ask(c, think);
         }
         self.start_watching();
+        if self.plan.on(Fault::GroupMove) {
+            self.place_first();
+        }
         Ok(())
     }
 

@@ -75,7 +75,8 @@ impl World {
     fn awake(&self, group: GroupId) -> Vec<usize> {
         let is_awake = |m: &usize| {
             let live = self.slots[*m].live.as_ref();
-            live.is_some_and(|live| !live.member.core.is_resting(group)) && !self.is_removed(*m)
+            live.is_some_and(|live| live.has_state(group) && !live.member.core.is_resting(group))
+                && !self.is_removed(*m)
         };
         (0..self.slots.len()).filter(is_awake).collect()
     }

@@ -180,6 +180,7 @@ impl World {
             return;
         }
         let (m, group) = (self.watching.watchers[w].member, self.watching.watchers[w].group);
+        let m = self.relayed(m, group);
         let slot = &self.slots[m];
         let up = slot.condition == Condition::Up && slot.paused_until_us <= self.now_us;
         let now_ms = slot.now_ms(self.now_us);
@@ -439,14 +440,17 @@ impl World {
         self.take_up_asks(id)
     }
 
-    /// A member's process has ended: its streams' clients notice, some of them late.
-    pub(super) fn break_streams(&mut self, m: usize) {
+    /// A member's process has ended, or its replica of one group: the streams' clients notice, some of them late.
+    pub(super) fn break_streams(&mut self, m: usize, of: Option<GroupId>) {
         let gone: Vec<(u64, usize)> = self
             .watching
             .streams
-            .iter()
-            .filter(|(_, s)| s.m == m)
-            .map(|(id, s)| (*id, s.w))
+            .iter_mut()
+            .filter(|(_, s)| s.m == m && of.is_none_or(|group| s.group == group && s.p != 0))
+            .map(|(id, s)| {
+                s.p = 0;
+                (*id, s.w)
+            })
             .collect();
         for (stream, w) in gone {
             let late = self.watching.watchers[w].notice_us();

@@ -92,6 +92,9 @@ table! {
     TooManyKeys => ResourceExhausted, "quorate: the keyspace has as many keys as it may";
     TooManyLeases => ResourceExhausted, "quorate: the keyspace has as many leases as it may";
     TooManyWatchers => ResourceExhausted, "quorate: the keyspace has as many watchers as it may";
+    KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached";
+    KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace was made to be on every member";
+    BadCopies => FailedPrecondition, "quorate: a keyspace has 1 to 7 copies, each on a voting member that can take it";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: this is about the cluster's members: ask in the default keyspace";
     /// Not in etcd's table, so Unknown, in the words of its auth package.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";

@@ -23,6 +23,7 @@ use super::maintenance::MaintenanceService;
 use super::members::ClusterService;
 use super::naming::Naming;
 use super::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
+use super::relay::{self, Relay};
 use super::rpcs::{self, Counters, RPCS, Rpc};
 use super::server::{Answer, Via, others_first};
 use super::tokens::AuthOptions;
@@ -32,9 +33,10 @@ use super::watch::WatchService;
 use crate::io::{BoxFuture, Mono};
 use crate::multiraft::RootState;
 use crate::node::NodeHandle;
+use crate::transport::Tunnel;
 use crate::types::limits::GRPC_OVERHEAD_BYTES;
 use crate::types::url::Url;
-use crate::types::{ApiError, GroupId};
+use crate::types::{ApiError, GroupId, NodeId};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +45,7 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tonic::body::Body as TonicBody;
 use tonic::codegen::{Body, StdError, http};
 use tonic::{Code, Status};
@@ -62,6 +64,7 @@ pub struct Setup {
     pub http: Arc<HttpOptions>,
     pub naming: Arc<Naming>,
     pub traces: Option<Tracer>,
+    pub relay: Arc<Relay>,
     /// For /metrics, whose text takes a while to write: one at a time, so that whoever asks for it
     /// many times over does not keep the thread from the others.
     pub metrics_turn: Arc<Semaphore>,
@@ -76,7 +79,16 @@ impl Setup {
     ) -> Setup {
         let metrics_turn = Arc::new(Semaphore::new(1));
         let (http, naming) = (Arc::default(), Arc::default());
-        Setup { options, counters, shards, http, naming, traces: None, metrics_turn }
+        Setup {
+            options,
+            counters,
+            shards,
+            http,
+            naming,
+            traces: None,
+            relay: Arc::default(),
+            metrics_turn,
+        }
     }
 }
 
@@ -86,8 +98,14 @@ struct Known {
     root: Arc<RootState>,
     /// Host names of the members.
     members: BTreeSet<String>,
-    /// Of the other keyspaces that were asked for here, by name.
-    further: BTreeMap<String, Front>,
+    /// Of the other keyspaces that were asked for here, by name: the group, and its services once they were needed.
+    further: BTreeMap<String, (GroupId, Option<Front>)>,
+}
+
+/// Who answers for a keyspace.
+enum Found {
+    Here(Front),
+    At(NodeId),
 }
 
 struct Services {
@@ -117,7 +135,7 @@ impl Front {
     fn of(node: NodeHandle, keyspace: Option<String>, setup: Setup) -> Front {
         // Received bytes are bounded so; what is sent is as large as it is.
         let bytes = node.limits().request_bytes_max + GRPC_OVERHEAD_BYTES;
-        let Setup { options, counters, naming, .. } = setup.clone();
+        let Setup { options, counters, naming, relay, .. } = setup.clone();
         let watch = WatchService::new(node.clone(), options.clone(), bytes, counters.clone());
         let lease = LeaseService { node: node.clone(), options: options.clone(), counters };
         Front(Arc::new(Services {
@@ -129,7 +147,7 @@ impl Front {
             auth: AuthService { node: node.clone(), options },
             lock: LockService { node: node.clone() },
             election: ElectionService { node: node.clone() },
-            keyspaces: KeyspacesService { node: node.clone() },
+            keyspaces: KeyspacesService { node: node.clone(), relay },
             message_bytes_max: bytes,
             keyspace,
             known: Mutex::default(),
@@ -138,20 +156,25 @@ impl Front {
         }))
     }
 
-    /// The same for another keyspace. `None` if this member has not heard of it.
-    fn within(&self, name: &str) -> Option<Front> {
+    /// What was relayed once is not relayed again: members may differ on where a keyspace is.
+    fn find(&self, name: &str, via: &Via) -> Result<Found, ApiError> {
         let mut known = self.0.known();
-        if let Some(front) = known.further.get(name) {
-            return Some(front.clone());
+        let Known { root, further, .. } = &mut *known;
+        if !further.contains_key(name) {
+            match root.catalogue.find(name).ok_or(ApiError::KeyspaceNotFound)? {
+                GroupId::ROOT => return Ok(Found::Here(self.clone())),
+                group => further.insert(name.to_string(), (group, None)),
+            };
         }
-        let group = known.root.catalogue.find(name)?;
-        if group == GroupId::ROOT {
-            return Some(self.clone());
+        let (group, front) = further.get_mut(name).expect("it is there by now");
+        if let Some(home) = self.0.node.home_of(*group).filter(|_| !via.is_relayed) {
+            return Ok(Found::At(home));
         }
-        let (node, name) = (self.0.node.of_group(group)?, name.to_string());
-        let front = Front::of(node, Some(name.clone()), self.0.setup.clone());
-        known.further.insert(name, front.clone());
-        Some(front)
+        if front.is_none() {
+            let of = |node| Front::of(node, Some(name.to_string()), self.0.setup.clone());
+            *front = self.0.node.of_group(*group).map(of);
+        }
+        front.clone().map(Found::Here).ok_or(ApiError::KeyspaceElsewhere)
     }
 
     /// Answers in a keyspace that this member has not heard of: another may have, a moment ago.
@@ -162,13 +185,41 @@ impl Front {
         let front = self.clone();
         Answering::of(async move {
             let heard = front.0.node.read_barrier().await;
-            match front.within(&name) {
-                Some(within) => within.answer_here(request, &via).await.map(TonicBody::new),
-                None => {
-                    refusal(&request, &heard.err().unwrap_or(ApiError::KeyspaceNotFound).into())
-                }
+            match front.find(&name, &via) {
+                Ok(found) => front.answer_by(found, &name, request, &via).await.map(TonicBody::new),
+                Err(error) => refusal(is_grpc(&request), &heard.err().unwrap_or(error).into()),
             }
         })
+    }
+
+    fn answer_by<B>(
+        &self,
+        found: Found,
+        name: &str,
+        request: http::Request<B>,
+        via: &Via,
+    ) -> Answering
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let home = match found {
+            Found::Here(front) => return front.answer_here(request, via),
+            Found::At(home) => home,
+        };
+        let Setup { http, counters, relay, .. } = &self.0.setup;
+        let is_rpc = is_grpc(&request) && via.serves.grpc();
+        if !is_rpc && !via.is_secure && http.strange_host(&request).is_some() {
+            // That is refused alike in every keyspace.
+            return self.answer_here(request, via);
+        }
+        let begun = Begun::new(&via.load, counters);
+        if begun.is_too_many() {
+            return Answering::of(std::future::ready(refusal(is_rpc, &intake::refusal())));
+        }
+        let mut request =
+            request.map(|body| TonicBody::new(Intake::new(body, is_rpc, &via.load, counters)));
+        relay::tell_way(request.headers_mut(), name, via);
+        Answering::of(relay::pass(relay.to(&self.0.node, home), request, is_rpc, begun))
     }
 
     fn answer_here<B>(&self, mut request: http::Request<B>, via: &Via) -> Answering
@@ -197,8 +248,8 @@ fn is_grpc<B>(request: &http::Request<B>) -> bool {
 }
 
 /// What is answered before it is known who would answer.
-fn refusal<B>(request: &http::Request<B>, status: &Status) -> http::Response<TonicBody> {
-    match is_grpc(request) {
+pub(super) fn refusal(is_grpc: bool, status: &Status) -> http::Response<TonicBody> {
+    match is_grpc {
         true => status.clone().into_http(),
         false => gateway::refusal(status),
     }
@@ -327,14 +378,23 @@ impl Answer for Front {
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
         let is_member = |host: &str| self.0.known().members.contains(host);
-        match self.0.setup.naming.named(&request, via, is_member) {
+        let relayed = via.is_relayed.then(|| relay::told_way(request.headers(), via));
+        let (named, via) = match &relayed {
+            Some(via) => (Ok(via.keyspace.clone()), via),
+            None => (self.0.setup.naming.named(&request, via, is_member), via),
+        };
+        match named {
             Ok(None) => self.answer_here(request, via),
-            Ok(Some(name)) => match self.within(&name) {
-                Some(front) => front.answer_here(request, via),
-                None => self.answer_within(name, request, via.clone()),
+            Ok(Some(name)) => match self.find(&name, via) {
+                Ok(found) => self.answer_by(found, &name, request, via),
+                Err(_) => self.answer_within(name, request, via.clone()),
             },
-            Err(status) => Answering::of(std::future::ready(refusal(&request, &status))),
+            Err(status) => Answering::of(std::future::ready(refusal(is_grpc(&request), &status))),
         }
+    }
+
+    fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        self.0.node.tunnels()
     }
 
     fn beside(&self) -> impl Future<Output = ()> + Send + 'static {

@@ -65,7 +65,7 @@ impl HttpOptions {
 
     /// A page may have a name of its own point to this machine, and then ask as if it were at home
     /// here (CVE-2018-5702). The name is what gives it away.
-    fn strange_host(&self, request: &Request<Body>) -> Option<String> {
+    pub(super) fn strange_host<B>(&self, request: &Request<B>) -> Option<String> {
         if is_any(&self.hosts) {
             return None;
         }

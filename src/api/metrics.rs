@@ -81,6 +81,9 @@ const KEYSPACES_TOLD_MAX: usize = 500;
 /// The keyspaces besides the default one; in such a one, itself.
 pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     let root = node.root();
+    if node.is_default() {
+        placements(page, node);
+    }
     let mut told: Vec<_> = match node.is_default() {
         true => node.further().collect(),
         false => vec![(node.group(), node.clone())],
@@ -119,6 +122,21 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         for (info, within) in &rows {
             page.value(&name, &[("keyspace", &info.name)], tells(info, within));
         }
+    }
+}
+
+fn placements(page: &mut Page, node: &NodeHandle) {
+    let root = node.root();
+    let up = root.members.keys().copied().filter(|id| node.reaches(*id)).collect();
+    let placed = || root.catalogue.placements().map(|(_, it)| it);
+    let short = placed().filter(|it| (it.homes.intersection(&up).count() as u64) < it.copies);
+    let moving = placed().filter(|it| it.is_moving());
+    for (name, help, count) in [
+        ("quorate_keyspaces_moving", "Keyspaces on their way to other members.", moving.count()),
+        ("quorate_keyspaces_short_of_copies", "Those with too few copies in reach.", short.count()),
+    ] {
+        page.family(name, Type::Gauge, help);
+        page.value(name, &[], count as u64);
     }
 }
 

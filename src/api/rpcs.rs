@@ -145,6 +145,7 @@ pub static RPCS: &[Rpc] = &[
     cluster(Access::AdminNow, "/quorate.Keyspaces/Delete"),
     Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Export") },
     cluster(Access::AdminNow, "/quorate.Keyspaces/Load"),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Sites"),
 ];
 
 /// The watch stream, whose messages its service counts.

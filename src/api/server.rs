@@ -18,12 +18,14 @@
 use super::authority::Mended;
 use super::caller::CertificateName;
 use super::intake::Load;
+use super::relay;
 use super::rpcs::{Counters, add};
 use crate::io::biased_select;
 use crate::io::descriptors::CLIENTS;
 use crate::io::sockets::{self, Acceptor, Bound, Loose, Place, SocketOptions};
-use crate::tls::stream::Stream;
+use crate::tls::stream::{Ahead, Stream};
 use crate::tls::{Door, Guest, Port, Side};
+use crate::transport::Tunnel;
 use crate::types::url::Url;
 use bytes::Bytes;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -52,6 +54,11 @@ pub trait Answer: Clone + Send + Sync + 'static {
     fn answer<B>(&self, request: http::Request<B>, via: &Via) -> Self::Future
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
+
+    /// Where other members pass their clients' requests on. For whoever asks first.
+    fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        None
+    }
 
     /// What a serving thread has to do besides, for as long as it serves.
     fn beside(&self) -> impl Future<Output = ()> + Send + 'static {
@@ -94,6 +101,8 @@ pub struct Via {
     pub server_name: Option<String>,
     /// Whose port it is, if it is one keyspace's alone.
     pub keyspace: Option<String>,
+    /// It is another member's tunnel: each request says how it came there (`relay`).
+    pub is_relayed: bool,
     pub load: Arc<Load>,
 }
 
@@ -313,6 +322,7 @@ enum Arrival {
     New(Loose, Arc<Entrance>),
     /// From a peers' port, whose runtime goes on watching it.
     Stranger(Guest),
+    Member(Tunnel),
 }
 
 /// One serving thread.
@@ -342,8 +352,11 @@ impl<A: Answer> Serving<A> {
                         bound.watch(&CLIENTS).expect("a listening socket can be watched");
                     beside.spawn(accept_all(acceptor, entrance, workers.clone()));
                 }
+                if let Some(tunnels) = self.answer.tunnels() {
+                    beside.spawn(accept_from(tunnels, Arrival::Member, workers.clone()));
+                }
                 if let Some(strangers) = strangers {
-                    beside.spawn(accept_strangers(strangers, workers));
+                    beside.spawn(accept_from(strangers, Arrival::Stranger, workers));
                 }
             }
             let connections = self.serve(inbox).await;
@@ -387,7 +400,17 @@ impl<A: Answer> Serving<A> {
         let leave = Leave(self.open.clone());
         async move {
             let _leave = leave;
+            let is_relayed = matches!(arrival, Arrival::Member(_));
+            let builder = if is_relayed { Arc::new(tunnel_builder()) } else { builder };
             let (guest, serves, keyspace) = match arrival {
+                Arrival::Member(tunnel) => {
+                    let guest = Guest {
+                        stream: Stream::Inside(Ahead::new(tunnel)),
+                        common_name: None,
+                        server_name: None,
+                    };
+                    (Some(guest), Serves::Everything, None)
+                }
                 Arrival::Stranger(guest) => (Some(guest), Serves::Strangers, None),
                 Arrival::New(loose, entrance) => biased_select! {
                     () = stop.wait() => return,
@@ -400,7 +423,8 @@ impl<A: Answer> Serving<A> {
             let is_secure = matches!(stream, Stream::Secure(_));
             let certificate = common_name.map(CertificateName);
             let load = Arc::default();
-            let via = Via { serves, is_secure, certificate, server_name, keyspace, load };
+            let via =
+                Via { serves, is_secure, certificate, server_name, keyspace, is_relayed, load };
             let service = TowerToHyperService::new(Answering { answer, via: Arc::new(via) });
             let io = TokioIo::new(Mended::new(Counted::new(stream, counters)));
             let mut connection = pin!(builder.serve_connection(io, service));
@@ -433,6 +457,20 @@ fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     builder
 }
 
+/// Many clients share a tunnel: none of them may use up what the connection has.
+fn tunnel_builder() -> auto::Builder<TokioExecutor> {
+    let keepalive_interval = Some(KEEPALIVE_TIMEOUT);
+    let mut builder = builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() });
+    builder
+        .http2()
+        .initial_connection_window_size(relay::CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(relay::STREAM_WINDOW_BYTES)
+        .max_header_list_size(8 * HEADER_BYTES_MAX)
+        .max_local_error_reset_streams(None)
+        .max_pending_accept_reset_streams(64 * PENDING_RESETS_MAX);
+    builder
+}
+
 async fn accept_all(acceptor: Acceptor, entrance: Arc<Entrance>, workers: Vec<Worker>) {
     loop {
         match acceptor.accept().await {
@@ -449,9 +487,13 @@ async fn accept_all(acceptor: Acceptor, entrance: Arc<Entrance>, workers: Vec<Wo
     }
 }
 
-async fn accept_strangers(mut strangers: mpsc::Receiver<Guest>, workers: Vec<Worker>) {
-    while let Some(guest) = strangers.recv().await {
-        if !hand_over(Arrival::Stranger(guest), &workers).await {
+async fn accept_from<T>(
+    mut from: mpsc::Receiver<T>,
+    arrive: fn(T) -> Arrival,
+    workers: Vec<Worker>,
+) {
+    while let Some(guest) = from.recv().await {
+        if !hand_over(arrive(guest), &workers).await {
             return;
         }
     }

@@ -10,8 +10,8 @@ use super::proto::etcdserverpb as pb;
 use crate::backup::{Contents, PieceSum, Progress, SnapshotWriter};
 use crate::node::NodeHandle;
 use crate::node::lanes::{InTurns, Patience, Place, TURN_STEPS};
-use crate::types::StorageError;
 use crate::types::version::STORAGE_VERSION;
+use crate::types::{GroupId, StorageError};
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
@@ -48,6 +48,14 @@ pub async fn stream(
 ) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
     let place = node.place().await?;
     let contents = Contents::of_node(of)?;
+    let elsewhere = |group: &GroupId| of.is_default() && node.home_of(*group).is_some();
+    let left_out = node.root().catalogue.placements().filter(|(group, _)| elsewhere(group)).count();
+    if left_out > 0 {
+        tracing::warn!(
+            "left-out" = left_out,
+            "the snapshot lacks keyspaces that live on other members; `keyspace export` has them"
+        );
+    }
     let rest = Rest {
         next: Some(make(node, SnapshotWriter::new(contents))),
         sent_bytes: 0,

@@ -182,12 +182,16 @@ impl Entries {
 impl Contents {
     /// Of a member that does not run.
     pub fn of_applier(applier: &Applier) -> Contents {
-        let groups = applier.groups().filter_map(|group| Some((group, applier.view(group)?)));
+        let has = |group: &GroupId| {
+            *group == GroupId::ROOT || applier.meta(*group).is_some_and(|meta| !meta.is_empty())
+        };
+        let groups =
+            applier.groups().filter(has).filter_map(|group| Some((group, applier.view(group)?)));
         let root = applier.root();
         let meta = applier.meta(GroupId::ROOT).expect("every member has group 1");
         Contents {
             groups: groups.collect(),
-            listed: root.catalogue.listed(),
+            listed: root.catalogue.listed().into_iter().filter(|(group, _)| has(group)).collect(),
             members: root.members.values().cloned().collect(),
             removed: root.removed.iter().copied().collect(),
             applied: meta.applied,
@@ -196,19 +200,28 @@ impl Contents {
     }
 
     /// Of a member that runs: of the keyspace that the handle is for, as if it were a cluster of its own;
-    /// of the default one with all others, save those that are being loaded. Refused while this member lags
-    /// behind the end of a load.
+    /// of the default one with all others, save those that are being loaded or live on other members. Refused
+    /// while this member lags behind the end of a load.
     pub fn of_node(node: &NodeHandle) -> Result<Contents, ApiError> {
         let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
-        let mut groups = vec![(GroupId::ROOT, node.view())];
+        let view = |of: &NodeHandle| {
+            // In this order: the view of a replica that has ended is empty.
+            Some(of.view())
+                .filter(|_| of.is_default() || of.has_state())
+                .ok_or(ApiError::KeyspaceElsewhere)
+        };
+        let mut groups = vec![(GroupId::ROOT, view(node)?)];
         let (mut listed, mut members, mut removed) = (BTreeMap::new(), Vec::new(), Vec::new());
         if node.is_default() {
             listed = root.catalogue.listed();
-            listed.retain(|_, keyspace| keyspace.phase != Phase::Loading);
+            listed.retain(|group, keyspace| {
+                keyspace.phase != Phase::Loading && node.home_of(*group).is_none()
+            });
             members = root.members.values().cloned().collect();
             removed = root.removed.iter().copied().collect();
             let further = node.further().filter(|(group, _)| listed.contains_key(group));
-            for (group, view) in further.map(|(group, within)| (group, within.view())) {
+            for (group, within) in further {
+                let view = view(&within)?;
                 if !view.is_whole(root.catalogue.groups[&group].was_made_to_load) {
                     return Err(ApiError::KeyspaceLoading);
                 }

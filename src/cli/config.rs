@@ -83,6 +83,7 @@ pub struct Config {
     /// Log entries kept below what is applied, for members that lag.
     pub catchup_entries: u64,
     pub learners_max: usize,
+    pub lost_ms: u64,
     pub strict_reconfig: bool,
 
     /// Bytes; `None` is no quota.
@@ -256,6 +257,7 @@ impl Config {
             snapshot_count: flags.number("snapshot-count", 1),
             catchup_entries: flags.number("snapshot-catchup-entries", 0),
             learners_max: flags.number("max-learners", 1),
+            lost_ms: flags.time_of_at_least("keyspace-lost-after", "1s"),
             strict_reconfig: flags.switch("strict-reconfig-check"),
             quota_bytes,
             cache_bytes: flags.number("cache-bytes", 1 << 20),

@@ -322,6 +322,7 @@ pub async fn boot_config(config: &Config, io: &Io) -> Result<BootConfig, String>
     };
     core.pre_vote = config.pre_vote;
     core.request_bytes_max = config.request_bytes_max;
+    core.lost_ms = config.lost_ms;
     core.learners_max = config.learners_max;
     core.strict_reconfig = config.strict_reconfig;
     core.quota_bytes = config.quota_bytes.unwrap_or(0);

@@ -11,6 +11,7 @@ use crate::types::command::{
 use crate::types::keyspace::Limit;
 use crate::types::load::{End, Piece, Version};
 use crate::types::message::{Message, MessageBody, RejectHint, SnapshotMeta};
+use crate::types::placement::{PlaceCommand, Reason, Stage};
 use crate::types::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, Incarnation, KeyRange,
     LeaseId, LogIndex, Member, NodeId, Phase, RequestId, Term,
@@ -315,6 +316,28 @@ fn phase() -> impl Strategy<Value = Phase> {
     prop_oneof![Just(Phase::Serving), Just(Phase::Suspended), Just(Phase::Deleted)]
 }
 
+fn place_command() -> impl Strategy<Value = PlaceCommand> {
+    let parts = (0..6, any::<[u64; 4]>(), vec(node(), 0..3), ".{0,8}", any::<[Option<bool>; 2]>());
+    parts.prop_map(|(kind, [a, b, c, d], members, name, [is_drained, is_full])| {
+        let (group, member, members) = (GroupId(a), NodeId(b), members.into_iter().collect());
+        let (reason, stage) = (Reason::ALL[c as usize % 8], Stage::ALL[d as usize % 3]);
+        match kind {
+            0 => PlaceCommand::Create {
+                name,
+                quota_bytes: a,
+                to_load: c < d,
+                copies: b,
+                away: members,
+            },
+            1 => PlaceCommand::Want { group, copies: b, pins: members },
+            2 => PlaceCommand::Mark { member, zone: (c < d).then_some(name), is_drained, is_full },
+            3 => PlaceCommand::Move { group, moves: b, target: members, reason },
+            4 => PlaceCommand::Report { group, moves: b, term: Term(c), index: LogIndex(d), stage },
+            _ => PlaceCommand::Forgotten { group, member, at: LogIndex(c) },
+        }
+    })
+}
+
 fn root_command() -> impl Strategy<Value = RootCommand> {
     prop_oneof![
         (node(), ".{0,8}", vec(".{0,12}", 0..3), any::<u64>()).prop_map(
@@ -340,6 +363,7 @@ fn root_command() -> impl Strategy<Value = RootCommand> {
         any::<u64>().prop_map(|id| RootCommand::KeyspaceLoaded { group: GroupId(id) }),
         (any::<u64>(), vec((proptest::sample::select(Limit::ALL), any::<u64>()), 0..3))
             .prop_map(|(id, limits)| RootCommand::LimitKeyspace { group: GroupId(id), limits }),
+        place_command().prop_map(RootCommand::Place),
         ".{0,8}".prop_map(|target| RootCommand::SetDowngrade { target }),
     ]
 }

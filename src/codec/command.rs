@@ -9,6 +9,7 @@
 
 use super::auth::{decode_auth, encode_auth};
 use super::load::{decode_piece, encode_piece};
+use super::placement::{decode_place, encode_place};
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
 use super::varint::{put_bool, put_bytes, put_strings, put_varint, put_zigzag};
@@ -45,6 +46,7 @@ const LIMIT_KEYSPACE: u8 = 17;
 const CREATE_TO_LOAD: u8 = 18;
 const LOAD: u8 = 19;
 const KEYSPACE_LOADED: u8 = 20;
+const PLACE: u8 = 21;
 
 /// Who speaks of a lease.
 const NO_LEADER: u8 = 0;
@@ -273,6 +275,10 @@ fn encode_root(command: &RootCommand, out: &mut BytesMut) {
             put_varint(out, group.0);
             put_bool(out, *only_deleted);
         }
+        RootCommand::Place(command) => {
+            out.put_u8(PLACE);
+            encode_place(command, out);
+        }
         RootCommand::SetDowngrade { target } => {
             out.put_u8(SET_DOWNGRADE);
             put_bytes(out, target.as_bytes());
@@ -313,6 +319,7 @@ fn decode_root(tag: u8, r: &mut Reader<'_>) -> Result<Option<RootCommand>, Decod
             group: GroupId(r.varint("group id")?),
             only_deleted: r.bool("whether only if deleted")?,
         },
+        PLACE => RootCommand::Place(decode_place(r)?),
         SET_DOWNGRADE => RootCommand::SetDowngrade { target: r.string("target version")? },
         _ => return Ok(None),
     }))

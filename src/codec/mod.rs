@@ -22,6 +22,7 @@ pub mod frame;
 pub mod keyspace;
 pub mod load;
 pub mod member;
+pub mod placement;
 pub mod raft;
 pub mod reader;
 #[cfg(test)]

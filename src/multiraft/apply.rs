@@ -165,6 +165,8 @@ pub struct Applier {
     /// Groups whose background compaction may have something to remove.
     compacting: BTreeSet<GroupId>,
     begun: Vec<GroupId>,
+    /// What both checkpoints hold of group 1, once one was finished.
+    pub(super) root_saved: LogIndex,
     pub(super) next_pin: u64,
     /// How many checkpoints were finished.
     pub(super) checkpoints: u64,
@@ -211,10 +213,12 @@ impl Applier {
             applied_bytes: 0,
             owed: Vec::new(),
             begun: Vec::new(),
+            root_saved: LogIndex::ZERO,
             next_pin: origin | 1,
             checkpoints: 0,
         };
         applier.look_at_disk();
+        applier.save_to_forget();
         Ok(applier)
     }
 
@@ -437,7 +441,9 @@ impl GroupState {
             AnyCommand::Root(command) => {
                 let name = command.name();
                 let result = match root {
-                    Some(place) => Arc::make_mut(place.root).run(place.tree, command)?,
+                    Some(place) => {
+                        Arc::make_mut(place.root).run(place.tree, entry.index, command)?
+                    }
                     None => Err(ApiError::MemberNotFound),
                 };
                 batch.count(name, result.is_ok());
@@ -583,14 +589,14 @@ fn root_change(
 
 impl Applier {
     /// Begins and ends groups as the catalogue says.
-    fn follow_catalogue(&mut self) -> Result<(), StorageError> {
+    pub(super) fn follow_catalogue(&mut self) -> Result<(), StorageError> {
         let node = self.store.identity().node;
         let root = self.root.clone();
         let gone: Vec<GroupId> = self
             .groups
             .keys()
             .copied()
-            .filter(|group| root.catalogue.is_destroyed(*group))
+            .filter(|group| !root.catalogue.is_on(*group, node))
             .collect();
         for group in gone {
             self.groups.remove(&group);
@@ -600,16 +606,17 @@ impl Applier {
             self.unsaved_entries += 1;
         }
         for (&group, listed) in &root.catalogue.groups {
-            if self.groups.contains_key(&group) {
+            if self.groups.contains_key(&group) || !listed.is_on(node) {
                 continue;
             }
             let keyspace = Keyspace::open(group, &self.store)?;
-            let meta = GroupMeta::born(&listed.born, node);
+            let meta = GroupMeta::born(listed, node);
             let state = GroupState { keyspace, meta, deferred: Vec::new() };
             self.groups.insert(group, state);
             self.begun.push(group);
             self.unsaved_entries += 1;
         }
+        self.save_to_forget();
         Ok(())
     }
 

@@ -12,9 +12,13 @@
 use super::root::{RootState, row};
 use crate::btree::Tree;
 use crate::codec::keyspace::{decode_keyspace, encode_keyspace};
+use crate::codec::placement::{
+    decode_members, decode_placement, decode_site, encode_members, encode_placement, encode_site,
+};
 use crate::codec::reader::Reader;
-use crate::codec::varint::{put_bool, put_varint};
+use crate::codec::varint::put_bool;
 use crate::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
+use crate::types::placement::{Placement, Site};
 use crate::types::reply::RootReply;
 use crate::types::{ApiError, GroupId, KeyspaceInfo, NodeId, Phase, StorageError, limits};
 use bytes::{Bytes, BytesMut};
@@ -29,6 +33,14 @@ pub struct Listed {
     pub keyspace: KeyspaceInfo,
     /// A replica that has nothing yet is then not an empty keyspace without users, but one that lags.
     pub was_made_to_load: bool,
+    /// `None` is on every member.
+    pub placement: Option<Box<Placement>>,
+}
+
+impl Listed {
+    pub fn is_on(&self, member: NodeId) -> bool {
+        self.placement.as_ref().is_none_or(|it| it.holders.contains(&member))
+    }
 }
 
 /// The further groups at one applied index of group 1.
@@ -38,10 +50,15 @@ pub struct Catalogue {
     pub groups: BTreeMap<GroupId, Arc<Listed>>,
     /// The newest id ever given out; 0 before the first.
     pub newest: GroupId,
+    /// Whether any of the groups has a placement.
+    pub has_placed: bool,
+    /// The members about which something was said.
+    pub sites: BTreeMap<NodeId, Site>,
 }
 
 const GROUP: u8 = b'g';
 const NEWEST: u8 = b'n';
+const SITE: u8 = b's';
 
 impl Catalogue {
     /// The catalogue of a new cluster, whose first members found these groups.
@@ -52,11 +69,11 @@ impl Catalogue {
         let born: BTreeSet<NodeId> = voters.iter().copied().collect();
         let further = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
         let listed = |(group, keyspace)| {
-            (group, Arc::new(Listed { born: born.clone(), keyspace, was_made_to_load: false }))
+            (group, Arc::new(Listed { born: born.clone(), keyspace, ..Listed::default() }))
         };
         let groups: BTreeMap<_, _> = further.map(listed).collect();
         let newest = groups.keys().next_back().copied().unwrap_or(GroupId::ROOT);
-        Catalogue { groups, newest }
+        Catalogue { groups, newest, ..Catalogue::default() }
     }
 
     /// Whether the id was given out and taken back.
@@ -95,9 +112,7 @@ impl Catalogue {
         let mut reader = Reader::new(value);
         match tag {
             GROUP => {
-                let voter = |r: &mut Reader<'_>| Ok(NodeId(r.varint("voter")?));
-                let voters =
-                    reader.list(1, "voters", voter).map_err(|_| "a group without voters")?;
+                let born = decode_members(&mut reader).map_err(|_| "a group without voters")?;
                 // Groups had no names at first.
                 let keyspace = match reader.remaining() {
                     0 => unnamed(GroupId(id)),
@@ -105,9 +120,17 @@ impl Catalogue {
                 };
                 let was_made_to_load = reader.remaining() > 0
                     && reader.bool("whether it was loaded").map_err(|error| error.what)?;
-                let listed =
-                    Listed { born: voters.into_iter().collect(), keyspace, was_made_to_load };
+                let placement = match reader.remaining() {
+                    0 => None,
+                    _ => Some(Box::new(decode_placement(&mut reader).map_err(|error| error.what)?)),
+                };
+                self.has_placed |= placement.is_some();
+                let listed = Listed { born, keyspace, was_made_to_load, placement };
                 self.groups.insert(GroupId(id), Arc::new(listed));
+            }
+            SITE => {
+                let site = decode_site(&mut reader).map_err(|error| error.what)?;
+                self.sites.insert(NodeId(id), site);
             }
             NEWEST => self.newest = GroupId(id),
             _ => return Err("an unknown tag"),
@@ -122,14 +145,20 @@ impl Catalogue {
         self.store_newest(tree, GroupId::default())
     }
 
-    fn store(&self, tree: &mut Tree, group: GroupId) -> Result<(), StorageError> {
+    pub(super) fn store_site(&self, tree: &mut Tree, member: NodeId) -> Result<(), StorageError> {
+        let mut out = BytesMut::new();
+        encode_site(&self.sites[&member], &mut out);
+        tree.put(&row(SITE, member.0), out.freeze(), true).map(drop)
+    }
+
+    pub(super) fn store(&self, tree: &mut Tree, group: GroupId) -> Result<(), StorageError> {
         match self.groups.get(&group).map(Arc::as_ref) {
-            Some(Listed { born, keyspace, was_made_to_load }) => {
+            Some(Listed { born, keyspace, was_made_to_load, placement }) => {
                 let mut out = BytesMut::new();
-                put_varint(&mut out, born.len() as u64);
-                born.iter().for_each(|id| put_varint(&mut out, id.0));
+                encode_members(born, &mut out);
                 encode_keyspace(keyspace, &mut out);
                 put_bool(&mut out, *was_made_to_load);
+                placement.iter().for_each(|it| encode_placement(it, &mut out));
                 tree.put(&row(GROUP, group.0), out.freeze(), true)?
             }
             None => tree.remove(&row(GROUP, group.0))?,
@@ -149,16 +178,17 @@ pub fn unnamed(group: GroupId) -> KeyspaceInfo {
     KeyspaceInfo { name: format!("group-{}", group.0), ..KeyspaceInfo::default() }
 }
 
-type Verdict<T> = Result<Result<T, ApiError>, StorageError>;
+pub(super) type Verdict<T> = Result<Result<T, ApiError>, StorageError>;
 
 impl RootState {
-    /// A further group of today's voters, save those about to leave; or the one that is there already.
+    /// A further group on its homes, or on all voters that stay; or the one that is there already.
     pub(super) fn create_keyspace(
         &mut self,
         tree: &mut Tree,
         name: String,
         quota_bytes: u64,
         phase: Phase,
+        placement: Option<Placement>,
     ) -> Verdict<GroupId> {
         if !is_keyspace_name(&name) {
             return Ok(Err(ApiError::BadKeyspaceName));
@@ -168,23 +198,29 @@ impl RootState {
             // Whoever asks twice, because the first answer got lost, has what was asked for.
             // Not so who loads: the pieces of two would be mixed.
             let there = &self.catalogue.groups[&group].keyspace;
-            let is_same =
-                (there.quota_bytes, there.phase) == (quota_bytes, phase) && phase != Phase::Loading;
+            let copies = |it: Option<&Placement>| it.map(|it| it.copies);
+            let is_same = copies(self.catalogue.placement(group)) == copies(placement.as_ref())
+                && (there.quota_bytes, there.phase) == (quota_bytes, phase)
+                && phase != Phase::Loading;
             return Ok(if is_same { Ok(group) } else { Err(ApiError::KeyspaceExists) });
         }
         if self.catalogue.groups.len() >= limits::GROUPS_MAX {
             return Ok(Err(ApiError::TooManyKeyspaces));
         }
-        let departing = self.departing();
-        let mut born: BTreeSet<NodeId> = self.voters().map(|member| member.id).collect();
-        born.retain(|id| !departing.contains(id));
+        let born = placement.as_ref().map_or_else(|| self.staying(), |it| it.homes.clone());
         if born.is_empty() {
-            return Ok(Err(ApiError::NotEnoughStarted));
+            return Ok(Err(placement.map_or(ApiError::NotEnoughStarted, |_| ApiError::BadCopies)));
         }
+        self.catalogue.has_placed |= placement.is_some();
         let before = self.catalogue.newest;
         let group = GroupId(before.0.max(GroupId::ROOT.0) + 1);
         self.catalogue.newest = group;
-        let listed = Listed { born, keyspace, was_made_to_load: phase == Phase::Loading };
+        let listed = Listed {
+            born,
+            keyspace,
+            was_made_to_load: phase == Phase::Loading,
+            placement: placement.map(Box::new),
+        };
         self.catalogue.groups.insert(group, Arc::new(listed));
         self.catalogue.store(tree, group)?;
         self.catalogue.store_newest(tree, before)?;
@@ -215,6 +251,8 @@ impl RootState {
         {
             return Ok(Err(ApiError::KeyspaceNotFound));
         }
+        let has_placed = self.catalogue.placements().next().is_some();
+        self.catalogue.has_placed = has_placed;
         self.catalogue.store(tree, group).map(Ok)
     }
 }
@@ -224,7 +262,7 @@ mod tests {
     use super::*;
     use crate::btree::{Store, TreeKind};
     use crate::types::keyspace::{Limit, Limits};
-    use crate::types::{Member, RootCommand};
+    use crate::types::{LogIndex, Member, RootCommand};
 
     fn root() -> (RootState, Tree) {
         let member = Member { id: NodeId(1), ..Member::default() };
@@ -235,7 +273,7 @@ mod tests {
     #[test]
     fn a_keyspace_is_made_once_and_comes_back_as_it_was_changed() {
         let (mut root, mut tree) = root();
-        let mut run = |command| root.run(&mut tree, command).expect("no disk");
+        let mut run = |command| root.run(&mut tree, LogIndex(2), command).expect("no disk");
         let create = |name: &str, quota_bytes| RootCommand::CreateKeyspace {
             name: name.to_string(),
             quota_bytes,
@@ -266,7 +304,7 @@ mod tests {
             limits: Limits([0, 9, 0, 0, 0]),
         };
         assert_eq!(loaded.listed()[&group], expected);
-        root.run(&mut tree, destroy(false)).expect("no disk").expect("it is there");
+        root.run(&mut tree, LogIndex(2), destroy(false)).expect("no disk").expect("it is there");
         assert!(root.catalogue.is_destroyed(group) && root.catalogue.find("a").is_none());
     }
 

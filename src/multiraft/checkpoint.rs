@@ -63,6 +63,11 @@ pub struct CheckpointOutcome {
     pub durable: Vec<(GroupId, SnapshotMeta)>,
 }
 
+/// Group 1's part of `CheckpointOutcome::held`.
+pub fn root_held(held: &[(GroupId, LogIndex)]) -> LogIndex {
+    held.iter().find(|(group, _)| *group == GroupId::ROOT).map_or(LogIndex::ZERO, |root| root.1)
+}
+
 impl Applier {
     pub fn pressure(&self) -> Pressure {
         let sizes = self.store.sizes();
@@ -188,7 +193,15 @@ impl Applier {
         for (group, bytes) in older {
             held.push((group, GroupMeta::decode(&bytes, &self.path)?.applied));
         }
+        self.root_saved = root_held(&held);
+        self.save_to_forget();
         Ok(CheckpointOutcome { held, durable })
+    }
+
+    /// A keyspace that has moved away is forgotten when neither checkpoint knows it here.
+    pub(super) fn save_to_forget(&mut self) {
+        let mut left = self.root.catalogue.left_by(self.store.identity().node);
+        self.wanted |= left.any(|(_, at)| at > self.root_saved);
     }
 
     /// A checkpoint no longer owes anything to the group's fetched state.
@@ -212,6 +225,9 @@ impl Applier {
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "a member stands alone");
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
+        let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
+        Arc::make_mut(&mut self.root).gather_on(&mut self.root_tree, node, has)?;
+        self.follow_catalogue()?;
         self.unsaved_entries += 1;
         let alone = |(&group, state): (&GroupId, &mut GroupState)| {
             let meta = &mut state.meta;

@@ -104,6 +104,8 @@ pub struct Host {
     forming: Forming,
     in_flight: Option<InFlight>,
     last_batch: BatchId,
+    /// The newest batch that drops a log, until it is persisted.
+    dropping: Option<BatchId>,
     /// Groups to which something has happened since somebody asked.
     stepped: BTreeSet<GroupId>,
     /// Groups with entries that wait to be applied.
@@ -126,6 +128,7 @@ impl Host {
             forming: Forming::default(),
             in_flight: None,
             last_batch: BatchId(0),
+            dropping: None,
             stepped: BTreeSet::new(),
             waiting: BTreeSet::new(),
             lazy_ticks: 0,
@@ -198,6 +201,13 @@ impl Host {
     pub fn drop_log(&mut self, group: GroupId) {
         assert!(!self.slots.contains_key(&group), "group {group} lives");
         self.forming.records.push(Record::DropGroup { group });
+        self.forming.urgent = true;
+        self.dropping = Some(BatchId(self.last_batch.0 + 1));
+    }
+
+    /// Whether a crash could bring back a log that was dropped.
+    pub fn is_dropping(&self) -> bool {
+        self.dropping.is_some()
     }
 
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
@@ -294,6 +304,7 @@ impl Host {
     pub fn persisted(&mut self, id: BatchId) {
         let batch = self.in_flight.take().expect("a batch is reported persisted once");
         assert_eq!(batch.id, id, "batches are persisted in the order they were yielded");
+        self.dropping.take_if(|dropping| *dropping == id);
         for group in &batch.groups {
             let slot = self.slots.get_mut(group).expect("who ends is forgotten here as well");
             if let Some(commit) = batch.commits.get(group) {

@@ -28,6 +28,7 @@ pub mod defragment;
 pub mod host;
 pub mod meta;
 pub mod outbox;
+pub mod placement;
 pub mod root;
 pub mod silence;
 pub mod snapshots;

@@ -23,8 +23,8 @@ use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
 use crate::types::reply::RootReply;
 use crate::types::{
-    ApiError, ConfChange, ConfState, Incarnation, Member, NodeId, Phase, RequestId, RootCommand,
-    StorageError,
+    ApiError, ConfChange, ConfState, Incarnation, LogIndex, Member, NodeId, Phase, RequestId,
+    RootCommand, StorageError,
 };
 use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +60,12 @@ impl RootState {
     /// Members that are about to be removed.
     pub fn departing(&self) -> BTreeSet<NodeId> {
         self.departing.as_ref().map(|(_, change)| change.removes()).unwrap_or_default()
+    }
+
+    /// The voters that are not.
+    pub fn staying(&self) -> BTreeSet<NodeId> {
+        let departing = self.departing();
+        self.voters().map(|member| member.id).filter(|id| !departing.contains(id)).collect()
     }
 
     /// The checks that belong at apply: they look at nothing but the replicated membership.
@@ -276,10 +282,11 @@ impl RootState {
         self.store(tree, id)
     }
 
-    /// Carries out a command. One that is refused has changed nothing.
+    /// Carries out the command of the entry `at`. One that is refused has changed nothing.
     pub fn run(
         &mut self,
         tree: &mut Tree,
+        at: LogIndex,
         command: RootCommand,
     ) -> Result<Result<RootReply, ApiError>, StorageError> {
         Ok(match command {
@@ -287,10 +294,10 @@ impl RootState {
                 self.publish(tree, id, name, client_urls, incarnation)?.map(|()| RootReply::Done)
             }
             RootCommand::CreateKeyspace { name, quota_bytes } => self
-                .create_keyspace(tree, name, quota_bytes, Phase::Serving)?
+                .create_keyspace(tree, name, quota_bytes, Phase::Serving, None)?
                 .map(RootReply::Keyspace),
             RootCommand::CreateToLoad { name, quota_bytes } => self
-                .create_keyspace(tree, name, quota_bytes, Phase::Loading)?
+                .create_keyspace(tree, name, quota_bytes, Phase::Loading, None)?
                 .map(RootReply::Keyspace),
             RootCommand::KeyspaceLoaded { group } => {
                 self.change_keyspace(tree, group, |keyspace| {
@@ -313,6 +320,7 @@ impl RootState {
             RootCommand::DestroyKeyspace { group, only_deleted } => {
                 self.destroy_keyspace(tree, group, only_deleted)?.map(|()| RootReply::Done)
             }
+            RootCommand::Place(command) => self.place(tree, at, command)?,
             RootCommand::SetDowngrade { target } => {
                 self.set_downgrade(tree, target)?;
                 Ok(RootReply::Done)

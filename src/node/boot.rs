@@ -417,7 +417,11 @@ fn recover(
     // a checkpoint before, so this store is not the one that goes with it.
     let root = applier.root();
     for (&group, log) in &logs {
-        if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) {
+        let has_moved = root.catalogue.placement(group).is_some_and(|it| {
+            // One that begins later is of a replica that has come back since.
+            it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
+        });
+        if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
             let applied = LogIndex::ZERO;
             return Err(BootError::Gap { group, applied, log_start: log.start.0 });
         }

@@ -79,13 +79,18 @@ impl Core {
         let health = self.health();
         let change = check_change(&self.root, change, &health)?;
         let removed = change.removes();
-        let further = self.groups.len() > 1 && !removed.is_empty();
+        let further = !self.root.catalogue.groups.is_empty() && !removed.is_empty();
         if further && health.strict {
             // The further groups let go of them before anybody new can take their place.
             let voters = self.root.voters().map(|member| member.id);
             let stay: Vec<NodeId> = voters.filter(|id| !removed.contains(id)).collect();
             let active = stay.iter().filter(|id| health.connected.contains(id)).count();
-            if active <= stay.len() / 2 {
+            // A keyspace without a quorum would never let go.
+            let is_stuck = self.root.catalogue.placements().any(|(_, it)| {
+                let up = it.homes.intersection(&health.up).count();
+                !it.holders.is_disjoint(&removed) && up <= it.homes.len() / 2
+            });
+            if active <= stay.len() / 2 || is_stuck {
                 return Err(ApiError::Unhealthy);
             }
         }

@@ -49,6 +49,8 @@ pub struct CoreConfig {
     pub lease_checkpoint_ms: Option<u64>,
     /// How long a deleted keyspace can be called back.
     pub deleted_grace_ms: u64,
+    /// After so long a silent member's copies of keyspaces are made anew on others.
+    pub lost_ms: u64,
     /// How much history the leader keeps; `None` is all.
     pub auto_compaction: Option<Retention>,
 }
@@ -89,6 +91,7 @@ impl CoreConfig {
             healthy_ms: 5_000,
             lease_checkpoint_ms: None,
             deleted_grace_ms: DELETED_GRACE_MS,
+            lost_ms: 300_000,
             auto_compaction: None,
         }
     }

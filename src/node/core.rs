@@ -17,9 +17,11 @@ use super::group::{Group, Peer};
 use super::lanes::log::LogJob;
 use super::lanes::state::StateJob;
 use super::lanes::store::StoreJob;
+use super::leaders::Leaders;
 use super::lessor::SCAN_MS;
+use super::moves::Moves;
 use super::news;
-use super::reads::ROUND_RETRY_MS;
+use super::reads::{ROUND_RETRY_MS, Reader};
 use super::requests::{INSIDE_SEQ, Request, RequestKind};
 use crate::multiraft::apply::{AppliedBatch, Pressure};
 use crate::multiraft::host::Host;
@@ -100,12 +102,14 @@ pub struct Core {
     /// The disk is an older copy: why it stops, and when. Until then it tells the leaders.
     pub(super) forgot: Option<(StopReason, u64)>,
     /// Logs of groups that the store's checkpoint does not hold: of some whose creation is about
-    /// to be applied (again), and of destroyed ones.
+    /// to be applied (again), and of those that are destroyed or have moved away.
     pub(super) orphans: BTreeMap<GroupId, raft::Boot>,
     /// Deleted keyspaces, and while this member leads group 1 when they are to end for good.
     pub(super) deleted: BTreeMap<GroupId, Option<u64>>,
     /// Destroyed groups whose logs go once no checkpoint holds them.
     pub(super) doomed: BTreeSet<GroupId>,
+    pub(super) moves: Moves,
+    pub(super) leaders: Leaders,
     pub(super) counters: CoreCounters,
 }
 
@@ -152,7 +156,11 @@ impl Core {
         let next_context = Prng::stream(config.origin, "reads").next_u64();
         let gone = root.removed.contains(&config.node);
         let doomed = orphans.keys().copied().filter(|g| root.catalogue.is_destroyed(*g)).collect();
-        let deleted = groups.keys().filter(|group| root.catalogue.phase(**group) == Phase::Deleted);
+        let deleted = root
+            .catalogue
+            .groups
+            .keys()
+            .filter(|group| root.catalogue.phase(**group) == Phase::Deleted);
         let deleted = deleted.map(|group| (*group, None)).collect();
         Core {
             config,
@@ -189,6 +197,8 @@ impl Core {
             orphans,
             deleted,
             doomed,
+            moves: Moves::default(),
+            leaders: Leaders::default(),
             counters: CoreCounters::default(),
         }
     }
@@ -427,7 +437,10 @@ impl Core {
             }
             self.timed.retain(|group| self.groups[group].is_timed());
             self.end_deleted();
+            self.plan_moves();
         }
+        self.tell_forgotten();
+        self.tick_leaders();
         self.publish();
         self.tell_leaderless();
         self.lead_membership();
@@ -492,8 +505,15 @@ impl Core {
                     let is_lost = full && matches!(message.body, MessageBody::Propose { .. });
                     if message.from != from {
                         self.counters.frames_refused += 1;
-                    } else if !is_lost {
-                        self.host.receive(message);
+                    } else if !is_lost && self.is_of_this_life(&message) {
+                        match message.body {
+                            MessageBody::Propose { data }
+                                if self.keeps_proposals(message.group) =>
+                            {
+                                self.keep_proposals(message.group, data);
+                            }
+                            _ => self.host.receive(message),
+                        }
                     }
                 }
             }
@@ -633,6 +653,10 @@ impl Core {
         if began_to_lead {
             group.lessor.demote();
             group.counts_from = leads_from;
+            group.mover = None;
+            if self.root.catalogue.is_drained(self.config.node) {
+                self.leaders.to_give_back.insert(soft.group);
+            }
             self.count_leases(soft.group);
         } else if soft.role != Role::Leader && before.role == Role::Leader {
             group.lessor.demote();
@@ -648,7 +672,13 @@ impl Core {
         if leader_changed && !soft.leader.is_none() {
             group.led_since_ms = now;
             for waiting in group.reads.leader_changed() {
-                self.fail_read(soft.group, waiting, ApiError::LeaderChanged);
+                // Further groups change leaders without a fault: their clients' reads ask the next one.
+                if soft.group != GroupId::ROOT && matches!(waiting.reader, Reader::Client(_)) {
+                    self.group_mut(soft.group).reads.push(waiting);
+                    self.asking.insert(soft.group);
+                } else {
+                    self.fail_read(soft.group, waiting, ApiError::LeaderChanged);
+                }
             }
         }
         let has_lost = before.role == Role::Candidate && soft.role == Role::Follower;
@@ -659,6 +689,7 @@ impl Core {
         self.transfers_seen(soft);
         if !soft.leader.is_none() {
             self.retry_parked(soft.group);
+            self.pass_on_kept();
             self.publish();
         }
         self.roles.push(soft);
@@ -696,6 +727,7 @@ impl Core {
         let root_before = batch.root.is_some().then(|| self.root.clone());
         if let Some(root) = batch.root {
             let news = news::of_members(&self.root, &root).into_iter();
+            let news = news.chain(news::of_moves(&self.root, &root));
             self.out.extend(news.map(|news| Effect::Tell(Told::News(news))));
             self.root = root.clone();
             self.out.push(Effect::Root(root));
@@ -733,8 +765,12 @@ impl Core {
             }
         }
         if (&root.members, &root.departing) != (&before.members, &before.departing) {
-            self.rouse(|core, group| core.conf_change_due(group).is_some());
+            self.rouse(|core, group| core.is_changing(group));
         }
+        if root.catalogue.sites != before.catalogue.sites {
+            self.review_leaders();
+        }
+        self.moves.settled = None;
         for group in self.host.awake() {
             self.retry_parked(group);
             self.count_leases(group);

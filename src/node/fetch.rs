@@ -74,7 +74,7 @@ impl Core {
         self.out.push(Effect::Store(StoreJob::Install(step)));
     }
 
-    fn start_fetches(&mut self) {
+    pub(super) fn start_fetches(&mut self) {
         let busy = |core: &Core| {
             let fetches = core.groups.values().filter_map(|entry| entry.fetch.as_ref());
             fetches.filter(|fetch| fetch.state != State::Queued).count()

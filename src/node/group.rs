@@ -7,6 +7,7 @@ use super::agreement::{Agreement, Trail};
 use super::compactor::Compactor;
 use super::fetch::Fetch;
 use super::lessor::Lessor;
+use super::moves::Mover;
 use super::news::Leaderless;
 use super::reads::Reads;
 use crate::multiraft::turn::SoftState;
@@ -50,6 +51,7 @@ pub(super) struct Group {
     /// Encoded proposals to step at the end of the turn.
     pub outgoing: Vec<bytes::Bytes>,
     pub fetch: Option<Fetch>,
+    pub mover: Option<Box<Mover>>,
     /// Followers that fetch a state of this index: the log after it is kept for them.
     pub sending: BTreeMap<NodeId, (LogIndex, u64)>,
     pub transfers: Vec<(Token, NodeId, u64)>,
@@ -88,6 +90,7 @@ impl Group {
             parked: VecDeque::new(),
             outgoing: Vec::new(),
             fetch: None,
+            mover: None,
             sending: BTreeMap::new(),
             transfers: Vec::new(),
             held_bytes: 0,

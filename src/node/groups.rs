@@ -14,6 +14,8 @@ use super::group::Group;
 use super::lanes::log::LogJob;
 use super::lanes::state::StateJob;
 use super::requests::RequestKind;
+use crate::multiraft::catalogue::Listed;
+use crate::multiraft::checkpoint::root_held;
 use crate::multiraft::meta::GroupMeta;
 use crate::multiraft::snapshots::InstallStep;
 use crate::multiraft::turn::{BOOT_TERM, hard_state_at};
@@ -21,28 +23,28 @@ use crate::raft::{self, Input, quorum};
 use crate::types::{
     ApiError, ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, RootCommand,
 };
-use std::collections::BTreeSet;
 
 impl Core {
     /// Begins and ends replicas as the catalogue says.
     pub(super) fn follow_catalogue(&mut self) {
-        let root = self.root.clone();
+        let (root, node) = (self.root.clone(), self.config.node);
         let gone: Vec<GroupId> =
-            self.groups.keys().copied().filter(|g| root.catalogue.is_destroyed(*g)).collect();
+            self.groups.keys().copied().filter(|g| !root.catalogue.is_on(*g, node)).collect();
         for group in gone {
             self.end_group(group);
         }
         for (&group, listed) in &root.catalogue.groups {
-            if !self.groups.contains_key(&group) {
-                self.begin_group(group, &listed.born);
+            if !self.groups.contains_key(&group) && listed.is_on(node) {
+                self.begin_group(group, listed);
             }
         }
+        self.deleted.retain(|group, _| root.catalogue.groups.contains_key(group));
         let orphans = self.orphans.keys().copied();
         self.doomed.extend(orphans.filter(|group| root.catalogue.is_destroyed(*group)));
     }
 
-    fn begin_group(&mut self, group: GroupId, born: &BTreeSet<NodeId>) {
-        let meta = GroupMeta::born(born, self.config.node);
+    fn begin_group(&mut self, group: GroupId, listed: &Listed) {
+        let meta = GroupMeta::born(listed, self.config.node);
         let config = self.config.of_group(group);
         // There is a log if this member was part of the group before it was last started.
         let found = self.orphans.remove(&group);
@@ -77,17 +79,16 @@ impl Core {
         }
         let voters = &entry.conf.voters;
         let voters: Vec<NodeId> = voters.iter().copied().filter(|id| is_up(*id)).collect();
-        let turn = group.0 as usize % voters.len().max(1);
-        if voters.get(turn) == Some(&self.config.node) {
+        if self.root.catalogue.leader_among(group, &voters) == Some(self.config.node) {
             self.host.step(group, Input::Hurry { ticks: 0 });
         }
     }
 
     fn end_group(&mut self, group: GroupId) {
         self.host.remove(group);
-        self.doomed.insert(group);
+        // Only that there is a log counts: no replica begins with it.
+        self.orphans.insert(group, raft::Boot::default());
         self.timed.remove(&group);
-        self.deleted.remove(&group);
         for waiting in self.group_mut(group).reads.take_all() {
             self.fail_read(group, waiting, ApiError::Stopped);
         }
@@ -97,6 +98,7 @@ impl Core {
         }
         if entry.fetch.is_some() {
             self.install(InstallStep::Abort { group });
+            self.start_fetches();
         }
         let requests: Vec<u64> =
             self.requests.iter().filter(|(_, r)| r.group == group).map(|(&seq, _)| seq).collect();
@@ -133,6 +135,7 @@ impl Core {
 
     /// A checkpoint is durable, and it or the older valid one holds the groups of `held`.
     pub(super) fn drop_logs(&mut self, held: &[(GroupId, LogIndex)]) {
+        self.forget_left(root_held(held));
         let free: Vec<GroupId> = self
             .doomed
             .iter()
@@ -152,6 +155,7 @@ impl Core {
         if self.is_leaving() {
             return;
         }
+        let root = self.root.clone();
         for group in self.host.awake() {
             let entry = &self.groups[&group];
             if !entry.leads() {
@@ -159,6 +163,8 @@ impl Core {
             }
             if group == GroupId::ROOT {
                 self.finish_departure();
+            } else if let Some(placement) = root.catalogue.placement(group) {
+                self.lead_move(group, placement);
             } else if let Some(change) = self.conf_change_due(group) {
                 // Refused while another is under way; the next tick tries again.
                 self.host.step(group, Input::ProposeConfChange(change));
@@ -166,8 +172,16 @@ impl Core {
         }
     }
 
+    /// Whether a further group's configuration is not yet what it should be.
+    pub(super) fn is_changing(&self, group: GroupId) -> bool {
+        match self.root.catalogue.placement(group) {
+            Some(placement) => placement.is_moving(),
+            None => self.conf_change_due(group).is_some(),
+        }
+    }
+
     /// The next step of a further group's configuration towards the membership.
-    pub(super) fn conf_change_due(&self, group: GroupId) -> Option<ConfChange> {
+    fn conf_change_due(&self, group: GroupId) -> Option<ConfChange> {
         towards(&self.groups[&group].conf, &self.wanted_conf())
     }
 
@@ -194,7 +208,12 @@ impl Core {
             // to the rest.
             return self.hand_over_to(GroupId::ROOT, |id| !leaving.contains(&id));
         }
+        let catalogue = &self.root.catalogue;
+        if catalogue.placements().any(|(_, it)| !it.holders.is_disjoint(&leaving)) {
+            return;
+        }
         let further = self.groups.iter().filter(|(group, _)| **group != GroupId::ROOT);
+        let further = further.filter(|(group, _)| catalogue.placement(**group).is_none());
         // What is in force here has been committed, so the group has let go of them for good.
         let held = |conf: &ConfState| conf.members().iter().any(|id| leaving.contains(id));
         // A configuration this member does not know yet is none that lets go.

@@ -18,6 +18,7 @@ use crate::io::{BoxFuture, Mono, TaskKind};
 use crate::multiraft::RootState;
 use crate::mvcc::watch::HubCounts;
 use crate::mvcc::{KeyspaceView, LateRange, ReadError};
+use crate::transport::{Peers, Tunnel};
 use crate::types::auth::Caller;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
 use crate::types::reply::{Reply, RootReply};
@@ -25,7 +26,7 @@ use crate::types::{ApiError, ClusterId, Command, GroupId, LeaseId, Member, NodeI
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 /// Looks without a leader after which a stream that requires one ends.
 const LEADERLESS_LOOKS: u32 = 3;
@@ -147,11 +148,37 @@ impl NodeHandle {
         let listed =
             root.catalogue.groups.get(&self.slot.group).ok_or(ApiError::KeyspaceNotFound)?;
         listed.keyspace.phase.check_served()?;
+        if !self.has_state() {
+            return Err(ApiError::KeyspaceElsewhere);
+        }
         if !self.view().is_whole(listed.was_made_to_load) {
             return Err(ApiError::KeyspaceLoading);
         }
         self.slot.is_whole.store(true, Ordering::Release);
         Ok(())
+    }
+    /// False before the keyspace has come to this member, and after it has left.
+    pub fn has_state(&self) -> bool {
+        self.slot.applied().0 > 0
+    }
+    /// Whether a stream to the member stands, or it is this one.
+    pub fn reaches(&self, member: NodeId) -> bool {
+        member == self.shared.node || self.peers().is_some_and(|peers| peers.is_up(member))
+    }
+    /// The member that serves a group's clients in this one's place, if any does.
+    pub fn home_of(&self, group: GroupId) -> Option<NodeId> {
+        self.root().catalogue.home_for(group, self.shared.node, |id| self.reaches(id))
+    }
+    fn peers(&self) -> Option<&Peers> {
+        self.shared.streams.get()?.peers()
+    }
+    /// A way for clients' requests to another member.
+    pub fn tunnel_to(&self, member: NodeId) -> Option<Tunnel> {
+        self.peers()?.tunnel_to(member)
+    }
+    /// The tunnels that other members open. For whoever asks first.
+    pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        self.peers()?.tunnels()
     }
     /// Wakes the thread's watch streams, for as long as it runs.
     pub async fn wake_streams(&self) {

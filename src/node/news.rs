@@ -9,6 +9,7 @@ use super::effect::{Effect, Told};
 use crate::multiraft::root::RootState;
 use crate::multiraft::turn::SoftState;
 use crate::types::command::AlarmKind;
+use crate::types::placement::{Members, Reason};
 use crate::types::{GroupId, Member, NodeId, Term};
 use std::collections::BTreeSet;
 
@@ -44,6 +45,15 @@ pub enum News {
     MemberMoved(Member),
     /// It has said who it is: it is started.
     MemberPublished(Member),
+    /// A keyspace has a new target, or has reached it.
+    KeyspaceMoves {
+        name: String,
+        to: Members,
+        reason: Reason,
+        is_done: bool,
+        /// Copies that those whom it leaves still have.
+        remaining: usize,
+    },
     AlarmRaised {
         group: GroupId,
         member: NodeId,
@@ -70,10 +80,30 @@ impl News {
             News::MemberDemoted(_) => "MemberDemoted",
             News::MemberMoved(_) => "MemberMoved",
             News::MemberPublished(_) => "MemberPublished",
+            News::KeyspaceMoves { .. } => "KeyspaceMoves",
             News::AlarmRaised { .. } => "AlarmRaised",
             News::AlarmDisarmed { .. } => "AlarmDisarmed",
         }
     }
+}
+
+pub(super) fn of_moves(before: &RootState, now: &RootState) -> Vec<News> {
+    let (before, now) = (&before.catalogue, &now.catalogue);
+    let news = now.placements().filter_map(|(group, is)| {
+        let was = before.placement(group)?;
+        ((was.moves, was.is_moving()) != (is.moves, is.is_moving())).then(|| {
+            let leaves = &was.holders - &is.target;
+            let copies = now.placements().map(|(_, it)| it.holders.intersection(&leaves).count());
+            News::KeyspaceMoves {
+                name: now.groups[&group].keyspace.name.clone(),
+                to: is.target.clone(),
+                reason: is.reason,
+                is_done: !is.is_moving(),
+                remaining: copies.sum(),
+            }
+        })
+    });
+    news.collect()
 }
 
 /// Since when a group has had no leader, and when that is to be told next.

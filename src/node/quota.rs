@@ -67,6 +67,11 @@ impl Core {
         self.spare_disk_bytes() / 5 * 4 >= self.config.disk_reserve_bytes
     }
 
+    /// Whether the member is far from its quota and from a full disk.
+    pub(super) fn is_roomy(&self) -> bool {
+        is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes) && self.has_spare_disk()
+    }
+
     /// Refuses what does not fit, and raises the alarm.
     pub(super) fn check_space(&mut self, group: GroupId, cost: u64) -> Result<(), ApiError> {
         if cost == 0 || self.has_room(group, cost) {
@@ -101,12 +106,10 @@ impl Core {
         }
         let (now, node) = (self.now_ms, self.config.node);
         let entry = &self.groups[&group];
-        let is_roomy = is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes)
-            && is_roomy(entry.held_bytes, self.own_quota(group))
-            && self.has_spare_disk();
-        let is_void = |member: NodeId| {
-            (member == node && is_roomy) || (entry.leads() && self.root.removed.contains(&member))
-        };
+        let is_roomy = self.is_roomy() && is_roomy(entry.held_bytes, self.own_quota(group));
+        let is_gone = |id| self.root.removed.contains(&id) || !self.root.catalogue.is_on(group, id);
+        let is_void =
+            |member: NodeId| (member == node && is_roomy) || (entry.leads() && is_gone(member));
         let void = entry.alarms.iter().find(|(m, kind)| *kind == AlarmKind::NoSpace && is_void(*m));
         let void = void.map(|(member, _)| *member);
         let since = &mut self.group_mut(group).roomy_since_ms;

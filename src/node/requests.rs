@@ -177,7 +177,13 @@ impl Core {
     }
 
     pub(super) fn check_known(&self, group: GroupId) -> Result<(), ApiError> {
-        self.groups.get(&group).map(drop).ok_or(ApiError::KeyspaceNotFound)
+        match self.groups.contains_key(&group) {
+            true => Ok(()),
+            false if self.root.catalogue.placement(group).is_some() => {
+                Err(ApiError::KeyspaceElsewhere)
+            }
+            false => Err(ApiError::KeyspaceNotFound),
+        }
     }
 
     /// Whether clients are served in the group's keyspace.

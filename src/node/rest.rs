@@ -64,7 +64,8 @@ impl Core {
                 self.host.step(group, Input::Campaign);
             }
         }
-        if self.groups.len() == 1 || self.removal.is_some() || self.forgot.is_some() {
+        if self.root.catalogue.groups.is_empty() || self.removal.is_some() || self.forgot.is_some()
+        {
             return;
         }
         let others = self.root.members.keys().filter(|id| **id != self.config.node);
@@ -95,6 +96,7 @@ impl Core {
     /// Any frame says that its sender lives.
     pub(super) fn heard_from(&mut self, peer: NodeId) {
         if self.host.silence.heard(peer) {
+            self.leaders.back_ms.insert(peer, self.now_ms);
             // They may have gone on without it.
             self.rouse(|core, group| core.groups[&group].leads());
         }
@@ -144,7 +146,7 @@ impl Core {
         !self.is_present(entry.soft.leader) && voters().nth(turn as usize) == Some(self.config.node)
     }
 
-    fn is_present(&self, member: NodeId) -> bool {
+    pub(super) fn is_present(&self, member: NodeId) -> bool {
         member == self.config.node || self.host.silence.is_present(member)
     }
 
@@ -164,7 +166,7 @@ impl Core {
         self.host.idle_ticks(group) >= self.config.rests.after_ticks
             && self.is_idle(group)
             && entry.conf.members().iter().all(agrees)
-            && self.conf_change_due(group).is_none()
+            && !self.is_changing(group)
     }
 
     fn rest(&mut self, group: GroupId) {

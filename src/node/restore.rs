@@ -36,6 +36,7 @@ use super::membership::cluster_id;
 use crate::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
 use crate::io::{Disk, DiskLock};
 use crate::multiraft::RootState;
+use crate::multiraft::meta::GroupMeta;
 use crate::multiraft::root::ROOT_TREE;
 use crate::multiraft::turn::{BOOT_INDEX, BOOT_TERM};
 use crate::mvcc::{Keyspace, TREE_KINDS};
@@ -193,15 +194,21 @@ impl StoreSource {
 
     /// Every group as the store's newest checkpoint has it.
     pub fn keyspaces(&self) -> Result<Vec<Keyspace>, StorageError> {
-        let groups = self.store.group_metas().into_keys();
-        groups.map(|group| Keyspace::open(group, &self.store)).collect()
+        self.groups().map(|group| Keyspace::open(group, &self.store)).collect()
+    }
+
+    /// Without those that were still on their way to its member.
+    fn groups(&self) -> impl Iterator<Item = GroupId> {
+        let empty = GroupMeta::default().encode();
+        let metas = self.store.group_metas().into_iter();
+        metas.filter(move |(group, meta)| *group == GroupId::ROOT || *meta != empty).map(|it| it.0)
     }
 }
 
 impl RestoreSource for StoreSource {
     fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
         let mut keyspaces = Vec::new();
-        for group in self.store.group_metas().into_keys() {
+        for group in self.groups() {
             let copy = |kind| Ok((kind, store.copy(&self.store.tree(group, kind))?));
             let trees = TREE_KINDS.into_iter().map(copy).collect::<Result<_, StorageError>>()?;
             keyspaces.push(Keyspace::from_trees(group, trees)?);

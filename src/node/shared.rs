@@ -37,7 +37,7 @@ pub struct GroupSlot {
     pub group: GroupId,
     /// What clients of the keyspace are told.
     pub cluster: ClusterId,
-    /// Clients are not served: the keyspace is suspended or gone.
+    /// Clients are not served: the keyspace is suspended, gone, or about to leave this member.
     is_closed: AtomicBool,
     /// It has been found to have all of the backup that it was made for, or to need none. That stays so.
     pub is_whole: AtomicBool,
@@ -318,10 +318,14 @@ impl Shared {
 
     /// The membership, and which keyspaces are served, as they are from now on.
     pub fn follow(&self, root: Arc<RootState>) {
-        let gone = |group: &GroupId| root.catalogue.is_destroyed(*group);
+        // The state's task may be ahead, and have shown a group that this root does not place here yet.
+        let before = lock(&self.root).clone();
+        let is_on = |root: &RootState, group: &GroupId| root.catalogue.is_on(*group, self.node);
+        let gone = |group: &GroupId| is_on(&before, group) && !is_on(&root, group);
         let gone = self
             .change_slots(|slots| slots.extract_if(.., |group, _| gone(group)).collect::<Vec<_>>());
         for (_, slot) in gone {
+            slot.applied.store(0, Ordering::Release);
             slot.close(true);
             // Who still has the slot holds on to no page.
             let mut view = lock(&slot.view);
@@ -332,7 +336,10 @@ impl Shared {
                 (&slot.share, root.catalogue.groups.get(&slot.group))
             {
                 share.set_limits(&listed.keyspace.limits);
-                slot.close(listed.keyspace.phase != Phase::Serving);
+                // Watchers go on at the new homes before this replica ceases to hear.
+                let is_leaving =
+                    listed.placement.as_ref().is_some_and(|it| it.is_left_by(self.node));
+                slot.close(listed.keyspace.phase != Phase::Serving || is_leaving);
             }
         }
         *lock(&self.root) = root;

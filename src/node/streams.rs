@@ -197,6 +197,9 @@ impl Streams {
         }
     }
 
+    pub fn peers(&self) -> Option<&Peers> {
+        self.peers.get()
+    }
     /// Every peer as the transport sees it.
     pub fn now(&self) -> BTreeMap<NodeId, PeerNow> {
         let Some(peers) = self.peers.get() else { return BTreeMap::new() };

@@ -108,6 +108,14 @@ impl Teller {
                 "no leader: writes and linearizable reads wait until a quorum of the voters is up \
                  and connected"
             ),
+            News::KeyspaceMoves { name, to, reason, is_done, remaining } => tracing::info!(
+                keyspace = name,
+                to = ids(&Vec::from_iter(to.iter().copied())),
+                why = reason.words(),
+                "copies-left-on-former" = remaining,
+                "keyspace {}",
+                if *is_done { "has moved" } else { "begins to move" }
+            ),
             News::AlarmRaised { group, member, alarm } => tracing::warn!(
                 alarm = alarm.name(),
                 from = %member,

@@ -728,6 +728,10 @@ impl Replica {
             _ => None,
         }
     }
+    /// Whether it leads, and takes no proposals because another is about to.
+    pub fn hands_over(&self) -> bool {
+        matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
+    }
     pub fn commit(&self) -> LogIndex {
         self.common.commit()
     }

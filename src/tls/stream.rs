@@ -6,7 +6,7 @@ use bytes::{Buf as _, BytesMut};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf};
 
 /// A stream of which a part has been looked at; that part is read first.
 #[derive(Debug)]
@@ -87,6 +87,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Ahead<S> {
 pub enum Stream {
     Plain(Ahead<Socket>),
     Secure(Box<Ahead<Secure>>),
+    /// Carried by another one.
+    Inside(Ahead<DuplexStream>),
 }
 
 /// Either end of a connection with certificates.
@@ -96,12 +98,14 @@ impl Stream {
     pub async fn look(&mut self) -> io::Result<&[u8]> {
         match self {
             Stream::Plain(stream) => stream.look().await,
+            Stream::Inside(stream) => stream.look().await,
             Stream::Secure(stream) => stream.look().await,
         }
     }
     pub fn seen(&self) -> &[u8] {
         match self {
             Stream::Plain(stream) => stream.seen(),
+            Stream::Inside(stream) => stream.seen(),
             Stream::Secure(stream) => stream.seen(),
         }
     }
@@ -115,6 +119,7 @@ impl AsyncRead for Stream {
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
+            Stream::Inside(stream) => Pin::new(stream).poll_read(cx, buf),
             Stream::Secure(stream) => match ready!(Pin::new(&mut **stream).poll_read(cx, buf)) {
                 // Closed without TLS's farewell: frames and requests know their own lengths.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
@@ -132,6 +137,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
+            Stream::Inside(stream) => Pin::new(stream).poll_write(cx, buf),
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_write(cx, buf),
         }
     }
@@ -142,6 +148,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            Stream::Inside(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_write_vectored(cx, bufs),
         }
     }
@@ -151,12 +158,14 @@ impl AsyncWrite for Stream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            Stream::Inside(stream) => Pin::new(stream).poll_flush(cx),
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_flush(cx),
         }
     }
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            Stream::Inside(stream) => Pin::new(stream).poll_shutdown(cx),
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_shutdown(cx),
         }
     }

@@ -1,13 +1,14 @@
 //! Incoming streams: accept, judge, read until it breaks.
 
 use super::allowance;
-use super::dial::{HANDSHAKE_TIMEOUT, pong, silence_max};
+use super::dial::{HANDSHAKE_TIMEOUT, Stream, pong, silence_max};
 use super::frame::{Greeting, PeerFrame, decode_peer_frame};
 use super::handshake::{
-    Hello, HelloReply, PROTOCOL_VERSION, Refusal, Side, Verdict, judge, judge_form,
+    Hello, HelloReply, PROTOCOL_VERSION, Refusal, Side, StreamKind, Verdict, judge, judge_form,
 };
 use super::peers::{Context, Inner, PeerEvent, RefusedBy};
 use super::roster::Roster;
+use super::tunnel;
 use super::wire::{FrameReader, StreamError, greeting_bytes, write};
 use crate::codec::frame::FRAME_HEADER_BYTES;
 use crate::io::{Connection, Listener, TaskKind, WriteHalf, biased_select, until};
@@ -92,6 +93,9 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     // finds the stream from here on, and what was found before is in the book.
     if ctx.book().expected(hello.from).is_some_and(|expected| expected != hello.directory) {
         return;
+    }
+    if hello.kind == StreamKind::Tunnel {
+        return tunnel::serve(inner, hello.from, Stream { reader, writer }).await;
     }
     let known = inner.peer(hello.from);
     let met = || PeerEvent::Met { peer: hello.from, peer_urls: hello.peer_urls.clone() };

@@ -32,7 +32,7 @@ const BULK_IDLE: Duration = Duration::from_secs(30);
 pub fn silence_max(kind: StreamKind) -> Duration {
     match kind {
         StreamKind::Messages => Duration::from_secs(5),
-        StreamKind::Bulk => Duration::from_secs(30),
+        StreamKind::Bulk | StreamKind::Tunnel => Duration::from_secs(30),
     }
 }
 
@@ -55,7 +55,7 @@ impl Backoff {
     }
 }
 
-enum DialError {
+pub(super) enum DialError {
     Stream(StreamError),
     Refused,
 }
@@ -85,9 +85,9 @@ impl Unreached {
     }
 }
 
-struct Stream {
-    reader: FrameReader,
-    writer: Box<dyn WriteHalf>,
+pub(super) struct Stream {
+    pub reader: FrameReader,
+    pub writer: Box<dyn WriteHalf>,
 }
 
 /// Keeps the stream of one kind to one peer up. Never returns; aborted with the peer.
@@ -180,13 +180,13 @@ fn report_lost(ctx: &Context, peer: &Peer, kind: StreamKind) -> bool {
     if lost {
         (ctx.sink)(match kind {
             StreamKind::Messages => PeerEvent::Unreachable { peer: peer.id },
-            StreamKind::Bulk => PeerEvent::BulkLost { peer: peer.id },
+            StreamKind::Bulk | StreamKind::Tunnel => PeerEvent::BulkLost { peer: peer.id },
         });
     }
     lost
 }
 
-async fn connect(
+pub(super) async fn connect(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,

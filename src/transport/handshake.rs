@@ -50,6 +50,8 @@ pub enum StreamKind {
     Messages,
     /// Snapshots and whatever else may take its time.
     Bulk,
+    /// Clients' requests that are passed on, and their answers: no frames (`tunnel`).
+    Tunnel,
 }
 
 /// Names a data directory to everybody, and gives its incarnation away to nobody.
@@ -289,6 +291,7 @@ pub fn encode_hello(hello: &Hello, out: &mut BytesMut) {
     out.put_u8(match hello.kind {
         StreamKind::Messages => 0,
         StreamKind::Bulk => 1,
+        StreamKind::Tunnel => 2,
     });
     put_bytes(out, hello.server_version.as_bytes());
     put_strings(out, &hello.peer_urls);
@@ -304,6 +307,7 @@ pub fn decode_hello(r: &mut Reader<'_>) -> Result<Hello, DecodeError> {
     let kind = match r.u8("kind of stream")? {
         0 => StreamKind::Messages,
         1 => StreamKind::Bulk,
+        2 => StreamKind::Tunnel,
         _ => return Err(unknown),
     };
     Ok(Hello {

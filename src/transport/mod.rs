@@ -32,6 +32,7 @@ pub mod peers;
 pub mod roster;
 #[cfg(test)]
 mod tests;
+mod tunnel;
 mod wire;
 
 pub use book::PeerBook;
@@ -39,3 +40,4 @@ pub use frame::PeerFrame;
 pub use handshake::{Hello, LocalIdentity, Mark, Refusal, StreamKind, Verdict, judge};
 pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
+pub use tunnel::Tunnel;

@@ -7,6 +7,7 @@ use super::dial;
 use super::frame::PeerFrame;
 use super::handshake::{Hello, LocalIdentity, Mark, Refusal, StreamKind};
 use super::outbox::Outbox;
+use super::tunnel::{self, Tunnel};
 use crate::io::{Io, TaskHandle, TaskKind};
 use crate::types::{ClusterId, NodeId, limits};
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Answers per second to who asks for the membership: all together, and one machine's. Whoever
@@ -154,6 +155,7 @@ impl Peer {
         match kind {
             StreamKind::Messages => &self.messages,
             StreamKind::Bulk => &self.bulk,
+            StreamKind::Tunnel => unreachable!("nothing is queued for a tunnel"),
         }
     }
 
@@ -207,7 +209,8 @@ impl Inbound {
     /// The stream is this peer's from now on; an older one of the same kind is dead or soon is.
     pub fn claim(&mut self, number: u64, hello: &Hello) {
         let of = (hello.from, hello.kind);
-        for (other, stream) in &self.streams {
+        // Of tunnels it has one for each of its threads.
+        for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
             if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
                 stream.cancel.notify_one();
             }
@@ -243,6 +246,8 @@ pub(super) struct Inner {
     pub ctx: Arc<Context>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     inbound: Mutex<Inbound>,
+    pub opened: mpsc::Sender<Tunnel>,
+    tunnels: Mutex<Option<mpsc::Receiver<Tunnel>>>,
     listeners: Mutex<Vec<TaskHandle>>,
     local_addrs: Mutex<Vec<String>>,
     stopped: AtomicBool,
@@ -285,6 +290,7 @@ impl Peers {
         listen_addrs: Vec<String>,
         sink: Sink,
     ) -> Result<Peers, StartError> {
+        let (opened, tunnels) = mpsc::channel(limits::PEER_INBOUND_MAX);
         let peers = Peers {
             inner: Arc::new(Inner {
                 ctx: Arc::new(Context {
@@ -297,6 +303,8 @@ impl Peers {
                 }),
                 peers: Mutex::default(),
                 inbound: Mutex::default(),
+                opened,
+                tunnels: Mutex::new(Some(tunnels)),
                 listeners: Mutex::default(),
                 local_addrs: Mutex::default(),
                 stopped: AtomicBool::new(false),
@@ -420,6 +428,16 @@ impl Peers {
             peer.counters.send_failures.fetch_add(dropped, Relaxed);
         }
         dropped == 0
+    }
+
+    /// Opens one. `None` for who is no peer; if it cannot be reached the tunnel ends.
+    pub fn tunnel_to(&self, id: NodeId) -> Option<Tunnel> {
+        Some(tunnel::open(self.inner.ctx.clone(), self.inner.peer(id)?))
+    }
+
+    /// Those that peers open, for whoever asks first.
+    pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        lock(&self.inner.tunnels).take()
     }
 
     /// Whether the stream to the peer stands.

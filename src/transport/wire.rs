@@ -72,6 +72,15 @@ impl FrameReader {
         }
     }
 
+    /// Whatever comes, where frames have ended. Nothing at the stream's end.
+    pub async fn bytes(&mut self) -> io::Result<BytesMut> {
+        if self.buf.is_empty() {
+            self.buf.reserve(READ_BYTES_MIN);
+            self.half.read(&mut self.buf).await?;
+        }
+        Ok(self.buf.split())
+    }
+
     pub async fn greeting(&mut self, clock: &dyn Clock) -> Result<Greeting, StreamError> {
         let payload = self.next(limits::PEER_HELLO_BYTES_MAX, clock, HANDSHAKE_TIMEOUT).await?;
         Ok(decode_greeting(&payload)?)

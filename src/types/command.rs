@@ -146,6 +146,7 @@ pub enum RootCommand {
         /// Not if it was called back meanwhile.
         only_deleted: bool,
     },
+    Place(super::placement::PlaceCommand),
     /// The version that the cluster is told to go down to; empty ends that.
     SetDowngrade {
         target: String,
@@ -162,6 +163,7 @@ impl RootCommand {
             RootCommand::LimitKeyspace { .. } => "LimitKeyspace",
             RootCommand::ChangeKeyspace { .. } => "ChangeKeyspace",
             RootCommand::DestroyKeyspace { .. } => "DestroyKeyspace",
+            RootCommand::Place(_) => "PlaceKeyspace",
             RootCommand::SetDowngrade { .. } => "DowngradeInfoSet",
         }
     }

@@ -88,6 +88,11 @@ pub enum ApiError {
     TooManyKeys,
     TooManyLeases,
     TooManyWatchers,
+    /// It is not on this member (any more), and none that has it could be asked.
+    KeyspaceElsewhere,
+    /// Only a keyspace that was made with a number of copies can be moved.
+    KeyspaceEverywhere,
+    BadCopies,
 }
 
 /// A fault of the disk or of a file's contents. The member that meets one stops.

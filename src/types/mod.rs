@@ -17,6 +17,7 @@ pub mod load;
 pub mod map;
 pub mod member;
 pub mod message;
+pub mod placement;
 pub mod prng;
 pub mod range;
 pub mod reply;

@@ -37,6 +37,9 @@ const ELSEWHERE: &[(ApiError, &str)] = &[
     (ApiError::TooManyKeys, "tests/it/keyspaces.rs"),
     (ApiError::TooManyLeases, "tests/it/keyspaces.rs"),
     (ApiError::TooManyWatchers, "tests/it/keyspaces.rs"),
+    (ApiError::KeyspaceElsewhere, "tests/it/placement.rs"),
+    (ApiError::KeyspaceEverywhere, "tests/it/placement.rs"),
+    (ApiError::BadCopies, "tests/it/placement.rs"),
     (ApiError::AuthOldRevision, "tests/it/auth.rs: a signed token after a change of users"),
 ];
 
@@ -77,7 +80,8 @@ async fn every_row_is_met_on_the_wire_or_argued_away() {
 async fn keyspaces(met: &mut Met, channel: &Channel) {
     let mut client = KeyspacesClient::new(channel.clone());
     for (name, quota_bytes) in [("No name", 0), ("a", 0), ("a", 1)] {
-        let create = KeyspaceCreateRequest { name: name.to_string(), quota_bytes, to_load: false };
+        let create =
+            KeyspaceCreateRequest { name: name.to_string(), quota_bytes, ..Default::default() };
         note(met, client.create(create).await);
     }
     let within = |name: &'static str| {

@@ -13,13 +13,13 @@ fn tool(name: &str, args: &[&str]) -> Ran {
 }
 
 /// `quoratectl` at a member.
-fn ctl(member: &Member, args: &[&str]) -> Ran {
+pub fn ctl(member: &Member, args: &[&str]) -> Ran {
     let endpoints = format!("--endpoints={}", member.client());
     tool("quoratectl", &[&[endpoints.as_str()], args].concat())
 }
 
 #[track_caller]
-fn ok(member: &Member, args: &[&str]) -> String {
+pub fn ok(member: &Member, args: &[&str]) -> String {
     let ran = ctl(member, args);
     assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
     ran.stdout
@@ -106,7 +106,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
 }
 
 /// A request as a client makes it that dials `host`.
-fn ask(address: &str, host: &str, path: &str, json: &str) -> (u16, String) {
+pub fn ask(address: &str, host: &str, path: &str, json: &str) -> (u16, String) {
     let mut socket = std::net::TcpStream::connect(address).expect("it listens");
     let length = json.len();
     let head =

@@ -30,6 +30,7 @@ mod operations;
 mod pages;
 mod patience;
 mod peers;
+mod placement;
 mod quoratectl;
 mod recipes;
 mod recovery;

@@ -51,6 +51,11 @@ fn members() {
 }
 
 #[test]
+fn placement() {
+    works("placement.md", "127.3.31");
+}
+
+#[test]
 fn keyspaces() {
     works("keyspaces.md", "127.3.11");
 }

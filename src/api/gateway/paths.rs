@@ -75,6 +75,7 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/delete", "/quorate.Keyspaces/Delete"),
     ("keyspace/export", "/quorate.Keyspaces/Export"),
     ("keyspace/load", "/quorate.Keyspaces/Load"),
+    ("keyspace/sites", "/quorate.Keyspaces/Sites"),
 ];
 
 /// Every message and service of `proto/`.

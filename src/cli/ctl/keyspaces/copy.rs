@@ -36,6 +36,9 @@ pub struct New {
     /// What it may take on each member, as 500MB or 2GiB; 0 is all there is
     #[arg(long, default_value = "0", value_parser = bytes)]
     quota: u64,
+    /// On so many members, and then in their snapshots alone; 0 is on all, for good
+    #[arg(long, default_value_t = 0)]
+    copies: u64,
 }
 
 impl From<RestoreError> for Failure {
@@ -75,7 +78,12 @@ impl New {
         let pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
         let interrupted = interrupted()?;
         let name = self.name.clone();
-        let create = pb::KeyspaceCreateRequest { name, quota_bytes: self.quota, to_load: true };
+        let create = pb::KeyspaceCreateRequest {
+            name,
+            quota_bytes: self.quota,
+            to_load: true,
+            copies: self.copies,
+        };
         let made = KeyspacesClient::new(ctl.member().await?).create(create).await?.into_inner();
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),

@@ -1,6 +1,7 @@
 //! `quoratectl keyspace`: etcdctl has nothing like it.
 
 mod copy;
+mod places;
 
 use super::connect::{Asker, Connection};
 use super::page::{Answer, Forms, Page, Table};
@@ -26,6 +27,9 @@ pub enum Keyspace {
         /// What it may take on each member, as 500MB or 2GiB; 0 is all there is
         #[arg(long, default_value = "0", value_parser = bytes)]
         quota: u64,
+        /// On so many members, and then in their snapshots alone; 0 is on all, for good
+        #[arg(long, default_value_t = 0)]
+        copies: u64,
         /// Switch users on in it, and print what its first one needs: variables for etcdctl
         #[arg(long)]
         owner: bool,
@@ -85,6 +89,8 @@ pub enum Keyspace {
         #[arg(long)]
         now: bool,
     },
+    #[command(flatten)]
+    Places(places::Places),
 }
 
 /// A size as people write it: `K` is 1000 and `Ki` 1024, a `B` at the end is nothing.
@@ -111,7 +117,8 @@ impl Keyspace {
     pub async fn run(&self, ctl: &Ctl) -> Done {
         let mut client = KeyspacesClient::new(ctl.member().await?);
         match self {
-            Keyspace::Create { name, quota, owner } => {
+            Keyspace::Places(places) => places.run(ctl, client).await,
+            Keyspace::Create { name, quota, copies, owner } => {
                 let list = pb::KeyspaceListRequest { name: name.clone() };
                 if *owner && client.list(list).await.is_ok() {
                     return Err(
@@ -122,6 +129,7 @@ impl Keyspace {
                     name: name.clone(),
                     quota_bytes: *quota,
                     to_load: false,
+                    copies: *copies,
                 };
                 let made = client.create(request).await?.into_inner();
                 if *owner { own(ctl, name).await } else { one(ctl, &made) }
@@ -223,8 +231,12 @@ async fn change(
     phase: Option<Phase>,
 ) -> Done {
     let phase = phase.map(|phase| phase as i32);
-    let request =
-        pb::KeyspaceChangeRequest { name: name.to_string(), quota_bytes, phase, limits: None };
+    let request = pb::KeyspaceChangeRequest {
+        name: name.to_string(),
+        quota_bytes,
+        phase,
+        ..Default::default()
+    };
     one(ctl, &client.change(request).await.map_err(Failure::from)?.into_inner())
 }
 
@@ -252,28 +264,33 @@ fn all(ctl: &Ctl, reply: &dyn Answer, keyspaces: &[pb::Keyspace]) -> Done {
             0 => "-".to_string(),
             bytes => bytes.to_string(),
         };
+        // It is on other members.
+        let known = |figure: String| if keyspace.revision == 0 { "-".to_string() } else { figure };
         vec![
             keyspace.name.clone(),
             keyspace.phase().as_str_name().to_lowercase(),
-            keyspace.keys.to_string(),
-            keyspace.revision.to_string(),
-            keyspace.bytes.to_string(),
+            known(keyspace.keys.to_string()),
+            known(keyspace.revision.to_string()),
+            known(keyspace.bytes.to_string()),
             quota,
             format!("{:016x}", keyspace.cluster_id),
             limits(keyspace.limits.unwrap_or_default()),
         ]
     };
     let names = ["NAME", "PHASE", "KEYS", "REVISION", "BYTES", "QUOTA", "CLUSTER ID", "LIMITS"];
-    let table: Table<'_> = (&names, keyspaces.iter().map(row).collect());
+    print_table(ctl, reply, &(&names, keyspaces.iter().map(row).collect()))
+}
+
+fn print_table(ctl: &Ctl, reply: &dyn Answer, table: &Table<'_>) -> Done {
     let fields = |page: &mut Page| {
-        for (name, value) in table.1.iter().flat_map(|row| names.iter().zip(row)) {
+        for (name, value) in table.1.iter().flat_map(|row| table.0.iter().zip(row)) {
             page.field(name, value);
         }
     };
     ctl.print(&Forms {
         fields: Some(&fields),
-        table: Some(&table),
-        ..Forms::of(reply, &|page| page.rows(&table))
+        table: Some(table),
+        ..Forms::of(reply, &|page| page.rows(table))
     })
 }
 

@@ -1,16 +1,22 @@
 //! The Keyspaces service: further keyspaces come, change and go. It is our own; etcd has none.
 
+mod places;
+
 use super::proto::etcdserverpb::SnapshotResponse;
 use super::proto::quorate as pb;
 use super::proto::quorate::keyspaces_server::Keyspaces;
+use super::relay::Relay;
 use super::snapshot;
 use crate::codec::Reader;
 use crate::codec::load::decode_piece;
 use crate::io::Mono;
 use crate::node::NodeHandle;
+use crate::node::membership::keyspace_id;
 use crate::types::keyspace::Limit;
+use crate::types::placement::PlaceCommand;
 use crate::types::reply::RootReply;
-use crate::types::{ApiError, Command, GroupId, KeyspaceInfo, Phase, RootCommand};
+use crate::types::{ApiError, Command, GroupId, KeyspaceInfo, NodeId, Phase, RootCommand};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
@@ -21,6 +27,7 @@ const LOOK: Duration = Duration::from_millis(2);
 
 pub struct KeyspacesService {
     pub node: NodeHandle,
+    pub relay: Arc<Relay>,
 }
 
 impl KeyspacesService {
@@ -31,8 +38,8 @@ impl KeyspacesService {
         found.filter(|group| *group != GroupId::ROOT).ok_or(ApiError::KeyspaceNotFound)
     }
 
-    async fn within(&self, name: &str) -> Result<NodeHandle, ApiError> {
-        self.node.of_group(self.find(name).await?).ok_or(ApiError::KeyspaceNotFound)
+    fn within(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
+        self.node.of_group(group).filter(NodeHandle::has_state).ok_or(ApiError::KeyspaceElsewhere)
     }
 
     fn phase(&self, group: GroupId) -> Phase {
@@ -43,10 +50,8 @@ impl KeyspacesService {
     fn told(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
         let root = self.node.root();
         let listed = root.catalogue.groups.get(&group).ok_or(ApiError::KeyspaceNotFound)?;
-        let within = self.node.of_group(group).ok_or(ApiError::KeyspaceNotFound)?;
         let KeyspaceInfo { name, quota_bytes, phase, limits } = listed.keyspace.clone();
-        let view = within.view();
-        Ok(pb::Keyspace {
+        let agreed = pb::Keyspace {
             name,
             phase: phase_to_proto(phase) as i32,
             quota_bytes,
@@ -57,22 +62,19 @@ impl KeyspacesService {
                 requests_per_second: limits.of(Limit::RequestsPerSecond),
                 bytes_per_second: limits.of(Limit::BytesPerSecond),
             }),
+            placement: listed.placement.as_deref().map(places::placement_to_proto),
+            cluster_id: keyspace_id(self.node.cluster_id(), group).0,
+            ..pb::Keyspace::default()
+        };
+        let Ok(within) = self.within(group) else { return Ok(agreed) };
+        let view = within.view();
+        Ok(pb::Keyspace {
             bytes: view.bytes(),
             keys: view.live_keys(),
             revision: view.revision(),
             leader: within.status().leader.0,
-            cluster_id: within.cluster_id().0,
+            ..agreed
         })
-    }
-
-    /// Waits until the keyspace has a leader, so that whoever was told of it can use it.
-    async fn first_leader(&self, group: GroupId) {
-        let deadline: Mono = self.node.now() + FIRST_LEADER;
-        while self.node.now() < deadline
-            && !self.node.of_group(group).is_some_and(|within| within.has_leader())
-        {
-            self.node.sleep_until(self.node.now() + LOOK).await;
-        }
     }
 }
 
@@ -82,32 +84,54 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceCreateRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load } = request.into_inner();
+        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, copies } =
+            request.get_ref().clone();
         let command = match to_load {
+            _ if copies > 0 => {
+                let away = self.away();
+                RootCommand::Place(PlaceCommand::Create {
+                    name,
+                    quota_bytes,
+                    to_load,
+                    copies,
+                    away,
+                })
+            }
             true => RootCommand::CreateToLoad { name, quota_bytes },
             false => RootCommand::CreateKeyspace { name, quota_bytes },
         };
         let RootReply::Keyspace(group) = self.node.propose_root(command).await? else {
             unreachable!("a creation is answered with a group")
         };
-        self.first_leader(group).await;
-        Ok(Response::new(self.told(group)?))
+        // Until it has a leader, so that whoever is told of it can use it.
+        let deadline: Mono = self.node.now() + FIRST_LEADER;
+        loop {
+            let told = self.described(group, &request).await?;
+            if told.leader != 0 || self.node.now() >= deadline {
+                return Ok(Response::new(told));
+            }
+            self.node.sleep_until(self.node.now() + LOOK).await;
+        }
     }
 
     async fn list(
         &self,
         request: Request<pb::KeyspaceListRequest>,
     ) -> Result<Response<pb::KeyspaceListResponse>, Status> {
-        let name = request.into_inner().name;
-        let groups = if name.is_empty() {
+        let name = &request.get_ref().name;
+        let mut keyspaces: Vec<_> = if name.is_empty() {
             self.node.read_barrier().await?;
-            self.node.root().catalogue.groups.keys().copied().collect()
+            // One that goes meanwhile is left out.
+            self.node
+                .root()
+                .catalogue
+                .groups
+                .keys()
+                .filter_map(|group| self.told(*group).ok())
+                .collect()
         } else {
-            vec![self.find(&name).await?]
+            vec![self.described(self.find(name).await?, &request).await?]
         };
-        // One that goes meanwhile is left out.
-        let mut keyspaces: Vec<_> =
-            groups.into_iter().filter_map(|group| self.told(group).ok()).collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Response::new(pb::KeyspaceListResponse { keyspaces }))
     }
@@ -116,17 +140,39 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceChangeRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceChangeRequest { name, quota_bytes, phase, limits } = request.into_inner();
+        let pb::KeyspaceChangeRequest { name, quota_bytes, phase, limits, copies, pins } =
+            request.get_ref().clone();
         let phase = phase.map(phase_from_proto).transpose()?;
         let group = self.find(&name).await?;
         if phase.is_some() && self.phase(group) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
         }
+        if let Some(copies) = copies.or((!pins.is_empty()).then_some(pins.len() as u64)) {
+            let pins = pins.into_iter().map(NodeId).collect();
+            self.place(PlaceCommand::Want { group, copies, pins }).await?;
+        }
         if let Some(limits) = limits.map(limits_from_proto) {
             self.node.propose_root(RootCommand::LimitKeyspace { group, limits }).await?;
         }
         self.node.propose_root(RootCommand::ChangeKeyspace { group, quota_bytes, phase }).await?;
-        Ok(Response::new(self.told(group)?))
+        Ok(Response::new(self.described(group, &request).await?))
+    }
+
+    async fn sites(
+        &self,
+        request: Request<pb::SitesRequest>,
+    ) -> Result<Response<pb::SitesResponse>, Status> {
+        match request.into_inner() {
+            pb::SitesRequest { member: 0, zone: None, drained: None } => {
+                self.node.read_barrier().await?
+            }
+            pb::SitesRequest { member, zone, drained: is_drained } => {
+                let member = NodeId(member);
+                self.place(PlaceCommand::Mark { member, zone, is_drained, is_full: None }).await?;
+            }
+        }
+        let moving = self.node.root().catalogue.placements().filter(|it| it.1.is_moving()).count();
+        Ok(Response::new(pb::SitesResponse { sites: self.sites_told(), moving: moving as u64 }))
     }
 
     async fn delete(
@@ -152,7 +198,11 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceExportRequest>,
     ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
-        let within = self.within(&request.get_ref().name).await?;
+        let group = self.find(&request.get_ref().name).await?;
+        if let Some((mut home, request)) = self.at_home(group, &request, request.get_ref()) {
+            return Ok(Response::new(Box::pin(home.export(request).await?.into_inner())));
+        }
+        let within = self.within(group)?;
         if self.phase(within.group()) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
         }
@@ -164,13 +214,17 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceLoadRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceLoadRequest { name, cluster_id, piece } = request.into_inner();
-        let within = self.within(&name).await?;
+        let group = self.find(&request.get_ref().name).await?;
+        if let Some((mut home, request)) = self.at_home(group, &request, request.get_ref()) {
+            return Ok(Response::new(home.load(request).await?.into_inner()));
+        }
+        let pb::KeyspaceLoadRequest { cluster_id, piece, .. } = request.into_inner();
+        let within = self.within(group)?;
         if within.cluster_id().0 != cluster_id {
             return Err(ApiError::KeyspaceNotFound.into());
         }
         let piece = decode_piece(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
-        let (group, is_last) = (within.group(), piece.end.is_some());
+        let is_last = piece.end.is_some();
         match self.phase(group) {
             Phase::Loading => drop(within.propose(Command::Load(Box::new(piece))).await?),
             // Its answer has got lost.

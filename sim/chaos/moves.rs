@@ -1,0 +1,137 @@
+//! Keyspaces that live on some members only: an operator pins them, changes their copies, drains members and
+//! puts them into zones, while members are away for so long that they count as lost.
+//!
+//! What must hold: no replica is ended that its group still counts on; in the calm every keyspace comes to where
+//! it should be and nothing of it is left elsewhere; the copies of a member that dies are made anew.
+
+use crate::faults::Fault;
+use crate::member::CLUSTER;
+use crate::plan::SECOND;
+use crate::rules::is_spoilt;
+use crate::safety::{Checked, ensure};
+use crate::world::World;
+use quorate::types::placement::{Members, PlaceCommand, Placement};
+use quorate::types::prng::Prng;
+use quorate::types::{GroupId, RootCommand};
+
+/// Moves that one keyspace may need after the chaos, one after the other.
+const MOVES_MAX: u64 = 8;
+
+impl World {
+    pub(super) fn move_something(&mut self, draw: u64) {
+        let mut rng = Prng::new(draw);
+        let root = self.chaos.roster.root.clone();
+        let voters: Vec<_> = root.staying().into_iter().collect();
+        let placed: Vec<GroupId> = root.catalogue.placements().map(|(group, _)| group).collect();
+        let some: Members =
+            (0..3).map(|_| voters[rng.below(voters.len() as u64) as usize]).collect();
+        let member = voters[rng.below(voters.len() as u64) as usize];
+        let copies = [1, 1, 2, 3, 3, 3][rng.below(6) as usize];
+        let mark =
+            |zone, is_drained| PlaceCommand::Mark { member, zone, is_drained, is_full: None };
+        let group = placed.get(rng.below(placed.len().max(1) as u64) as usize);
+        let command = match (group, rng.below(10)) {
+            (None, _) | (_, 0) => creation(rng.below(3), copies),
+            (_, 1 | 2) => mark(None, Some(!root.catalogue.is_drained(member) && rng.chance(1, 2))),
+            (_, 3) => mark(Some(rng.below(2).to_string()), None),
+            (Some(&group), 4) => PlaceCommand::Want { group, copies, pins: Members::new() },
+            (Some(&group), 5 | 6) => PlaceCommand::Want { group, copies: 1, pins: [member].into() },
+            (Some(&group), _) => {
+                PlaceCommand::Want { group, copies: some.len() as u64, pins: some }
+            }
+        };
+        self.ask_catalogue_in(1, Fault::GroupMove, RootCommand::Place(command));
+    }
+
+    /// The first one comes before the chaos does.
+    pub fn place_first(&mut self) {
+        let command = RootCommand::Place(creation(0, 3));
+        self.ask_catalogue_in(2 * self.plan.election_us(), Fault::GroupMove, command);
+    }
+
+    /// Who gets a call that has reached member `m`: the API relays it.
+    pub fn relayed(&self, m: usize, group: GroupId) -> usize {
+        let slot = |id| self.index_of(CLUSTER, id);
+        let is_up =
+            |id| slot(id).is_some_and(|to| self.slots[to].live.is_some() && self.net.open(m, to));
+        let root = self.slots[m].live.as_ref().map(|live| live.member.core.root());
+        let home = root.and_then(|root| root.catalogue.home_for(group, self.slots[m].node, is_up));
+        home.and_then(slot).unwrap_or(m)
+    }
+
+    /// The groups of which the member is to have replicas.
+    pub fn groups_on(&self, m: usize) -> Vec<GroupId> {
+        let mut groups = self.groups();
+        groups.retain(|group| self.chaos.roster.root.catalogue.is_on(*group, self.slots[m].node));
+        groups
+    }
+
+    pub fn check_holders(&self) -> Checked {
+        for (group, it) in self.chaos.roster.root.catalogue.placements() {
+            let conf = self.judges.safety.confs.newest(group);
+            ensure!(
+                conf.members().iter().all(|id| it.holders.contains(id))
+                    && !is_spoilt("copy-dropped"),
+                "copy-dropped",
+                "group {group} has {conf:?}, and {it:?}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Waits until all keyspaces are where they should be, and stay there.
+    pub fn moves_end(&mut self) -> Checked {
+        let end = self.now_us + MOVES_MAX * (self.bound_with_backlog_us() / 2 + self.fetch_us());
+        while self.plan.on(Fault::GroupMove) {
+            let before = self.chaos.roster.root.clone();
+            self.leave_joint();
+            self.run_until(self.now_us + SECOND + 2 * self.plan.election_us())?;
+            let root = &self.chaos.roster.root;
+            let wrong = root.catalogue.placements().find(|(group, it)| !self.is_placed(*group, it));
+            if wrong.is_none() && before == *root {
+                break;
+            }
+            ensure!(self.now_us < end, "misplaced", "{wrong:?} with {:?}", root.catalogue.sites);
+        }
+        Ok(())
+    }
+
+    fn is_placed(&self, group: GroupId, it: &Placement) -> bool {
+        let root = &self.chaos.roster.root;
+        let live = |id| self.slots[self.index_of(CLUSTER, id)?].live.as_ref();
+        let mut fit = root.staying();
+        fit.retain(|id| live(*id).is_some() && !root.catalogue.is_drained(*id));
+        let conf = self.judges.safety.confs.newest(group);
+        let has_forgotten = |id| {
+            live(id)
+                .is_none_or(|live| !live.has_state(group) && !self.judges.safety.has_log(id, group))
+        };
+        !it.is_moving()
+            && conf.voters.iter().eq(&it.homes)
+            && conf.members() == conf.voters
+            && it.homes.len() as u64 <= it.copies
+            && it.homes.intersection(&fit).count() == fit.len().min(it.copies as usize)
+            && (it.pins.is_empty() || !it.pins.is_subset(&fit) || it.pins == it.homes)
+            && root.members.keys().all(|id| it.homes.contains(id) || has_forgotten(*id))
+            && !is_spoilt("misplaced")
+    }
+
+    /// A member that has copies dies, and comes back only when the others have them.
+    pub fn holder_dies(&mut self) -> Checked {
+        let catalogue = &self.chaos.roster.root.catalogue;
+        let mut holders = catalogue.placements().flat_map(|(_, it)| &it.homes);
+        let dies = holders.find(|id| self.bears(&[**id].into())).copied();
+        drop(holders);
+        let Some(m) = dies.and_then(|id| self.index_of(CLUSTER, id)) else { return Ok(()) };
+        self.note(|| format!("{m} dies with its copies"));
+        self.power_off(m);
+        self.moves_end()?;
+        self.plan_restart(m, self.now_us + 1);
+        self.moves_end()
+    }
+}
+
+fn creation(number: u64, copies: u64) -> PlaceCommand {
+    let name = format!("placed-{number}");
+    PlaceCommand::Create { name, quota_bytes: 0, to_load: false, copies, away: Members::new() }
+}

@@ -1,0 +1,146 @@
+//! Placements, sites and their commands: the fields in the order of their types, numbers as varints, a set of
+//! members as its count and its ids.
+
+use super::reader::{DecodeError, Reader};
+use super::variants::{Numbered, numbered};
+use super::varint::{put_bool, put_bytes, put_varint};
+use crate::types::placement::{Members, PlaceCommand, Placement, Reason, Site, Stage};
+use crate::types::{GroupId, LogIndex, NodeId, Term};
+use bytes::{BufMut, BytesMut};
+
+numbered!(Reason {
+    0 => Created, 1 => Lost, 2 => Departs, 3 => Drained, 4 => Copies, 5 => Pinned, 6 => Zones, 7 => Balance
+});
+numbered!(Stage { 0 => Taken, 1 => Arrived, 2 => Cleared });
+
+fn put_numbers(out: &mut BytesMut, numbers: &[u64]) {
+    numbers.iter().for_each(|number| put_varint(out, *number));
+}
+
+pub fn encode_members(members: &Members, out: &mut BytesMut) {
+    put_varint(out, members.len() as u64);
+    members.iter().for_each(|id| put_varint(out, id.0));
+}
+
+pub fn decode_members(r: &mut Reader<'_>) -> Result<Members, DecodeError> {
+    Ok(r.list(1, "members", member)?.into_iter().collect())
+}
+
+fn member(r: &mut Reader<'_>) -> Result<NodeId, DecodeError> {
+    r.varint("member").map(NodeId)
+}
+
+fn index(r: &mut Reader<'_>) -> Result<LogIndex, DecodeError> {
+    r.varint("index").map(LogIndex)
+}
+
+pub fn encode_placement(it: &Placement, out: &mut BytesMut) {
+    put_varint(out, it.copies);
+    [&it.pins, &it.homes, &it.target].into_iter().for_each(|set| encode_members(set, out));
+    out.put_u8(it.reason.number());
+    [&it.holders, &it.natives].into_iter().for_each(|set| encode_members(set, out));
+    put_varint(out, it.left.len() as u64);
+    it.left.iter().for_each(|(id, at)| put_numbers(out, &[id.0, at.0]));
+    put_numbers(out, &[it.moves, it.mover.0, it.cleared.0.0, it.cleared.1.0]);
+}
+
+pub fn decode_placement(r: &mut Reader<'_>) -> Result<Placement, DecodeError> {
+    Ok(Placement {
+        copies: r.varint("copies")?,
+        pins: decode_members(r)?,
+        homes: decode_members(r)?,
+        target: decode_members(r)?,
+        reason: r.variant("reason", "a known reason")?,
+        holders: decode_members(r)?,
+        natives: decode_members(r)?,
+        left: r.list(2, "former holders", |r| Ok((member(r)?, index(r)?)))?.into_iter().collect(),
+        moves: r.varint("moves")?,
+        mover: Term(r.varint("term")?),
+        cleared: (index(r)?, Term(r.varint("term")?)),
+    })
+}
+
+pub fn encode_site(site: &Site, out: &mut BytesMut) {
+    put_bytes(out, site.zone.as_bytes());
+    put_bool(out, site.is_drained);
+    put_bool(out, site.is_full);
+}
+
+pub fn decode_site(r: &mut Reader<'_>) -> Result<Site, DecodeError> {
+    Ok(Site { zone: r.string("zone")?, is_drained: r.bool("drained")?, is_full: r.bool("full")? })
+}
+
+pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
+    match command {
+        PlaceCommand::Create { name, quota_bytes, to_load, copies, away } => {
+            put_varint(out, 1);
+            put_bytes(out, name.as_bytes());
+            put_numbers(out, &[*quota_bytes, u64::from(*to_load), *copies]);
+            encode_members(away, out);
+        }
+        PlaceCommand::Want { group, copies, pins } => {
+            put_numbers(out, &[2, group.0, *copies]);
+            encode_members(pins, out);
+        }
+        PlaceCommand::Mark { member, zone, is_drained, is_full } => {
+            put_numbers(out, &[3, member.0]);
+            put_bool(out, zone.is_some());
+            zone.iter().for_each(|zone| put_bytes(out, zone.as_bytes()));
+            for mark in [is_drained, is_full] {
+                put_bool(out, mark.is_some());
+                mark.iter().for_each(|mark| put_bool(out, *mark));
+            }
+        }
+        PlaceCommand::Move { group, moves, target, reason } => {
+            put_numbers(out, &[4, group.0, *moves]);
+            encode_members(target, out);
+            out.put_u8(reason.number());
+        }
+        PlaceCommand::Report { group, moves, term, index, stage } => {
+            put_numbers(out, &[5, group.0, *moves, term.0, index.0]);
+            out.put_u8(stage.number());
+        }
+        PlaceCommand::Forgotten { group, member, at } => {
+            put_numbers(out, &[6, group.0, member.0, at.0]);
+        }
+    }
+}
+
+pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
+    let group = |r: &mut Reader<'_>| r.varint("group id").map(GroupId);
+    Ok(match r.varint("command of placement")? {
+        1 => PlaceCommand::Create {
+            name: r.string("keyspace's name")?,
+            quota_bytes: r.varint("quota")?,
+            to_load: r.bool("whether it is to be loaded")?,
+            copies: r.varint("copies")?,
+            away: decode_members(r)?,
+        },
+        2 => PlaceCommand::Want {
+            group: group(r)?,
+            copies: r.varint("copies")?,
+            pins: decode_members(r)?,
+        },
+        3 => PlaceCommand::Mark {
+            member: member(r)?,
+            zone: r.option("zone flag", |r| r.string("zone"))?,
+            is_drained: r.option("drained flag", |r| r.bool("drained"))?,
+            is_full: r.option("full flag", |r| r.bool("full"))?,
+        },
+        4 => PlaceCommand::Move {
+            group: group(r)?,
+            moves: r.varint("moves")?,
+            target: decode_members(r)?,
+            reason: r.variant("reason", "a known reason")?,
+        },
+        5 => PlaceCommand::Report {
+            group: group(r)?,
+            moves: r.varint("moves")?,
+            term: Term(r.varint("term")?),
+            index: index(r)?,
+            stage: r.variant("stage", "a known stage")?,
+        },
+        6 => PlaceCommand::Forgotten { group: group(r)?, member: member(r)?, at: index(r)? },
+        _ => return Err(r.error("a known command of placement")),
+    })
+}

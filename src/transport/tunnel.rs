@@ -1,0 +1,65 @@
+//! A stream between two members that carries plain bytes both ways once the handshake is over: for clients that
+//! have reached a member which does not have their keyspace. Only a member that has proved who it is can open one.
+//!
+//! It knows nothing of what is said in it, and ends with either side.
+
+use super::dial::{self, Stream};
+use super::handshake::StreamKind;
+use super::peers::{Context, Inner, Peer};
+use crate::io::{TaskKind, biased_select};
+use crate::types::NodeId;
+use bytes::BytesMut;
+use std::sync::Arc;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
+
+/// What waits between the socket and whoever uses the tunnel, in each direction.
+const BUFFER_BYTES: usize = 64 << 10;
+
+pub type Tunnel = DuplexStream;
+
+pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
+    let (near, far) = duplex(BUFFER_BYTES);
+    let tasks = ctx.io.tasks.clone();
+    let task = async move {
+        for addr in peer.addrs() {
+            if let Ok(stream) = dial::connect(&ctx, &peer, StreamKind::Tunnel, &addr).await {
+                return carry(stream, far).await;
+            }
+        }
+    };
+    tasks.spawn("peer-tunnel", TaskKind::Shared, Box::pin(task));
+    near
+}
+
+pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {
+    let (near, far) = duplex(BUFFER_BYTES);
+    // It will be believed about its clients' certificates.
+    let is_proven = inner.ctx.book().published(from).is_some();
+    if is_proven && inner.opened.try_send(near).is_ok() {
+        carry(stream, far).await;
+    }
+}
+
+async fn carry(Stream { mut reader, mut writer }: Stream, end: Tunnel) {
+    let (mut said, mut heard) = split(end);
+    let inward = async {
+        while let Ok(bytes) = reader.bytes().await {
+            if bytes.is_empty() || heard.write_all(&bytes).await.is_err() {
+                return;
+            }
+        }
+    };
+    let outward = async {
+        let mut bytes = BytesMut::with_capacity(BUFFER_BYTES);
+        while let Ok(1..) = said.read_buf(&mut bytes).await {
+            if writer.write_all(bytes.split().freeze()).await.is_err() {
+                return;
+            }
+            bytes.reserve(BUFFER_BYTES);
+        }
+    };
+    biased_select! {
+        () = inward => {},
+        () = outward => {},
+    }
+}

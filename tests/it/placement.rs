@@ -1,0 +1,189 @@
+//! Keyspaces on some members only: they move while clients write, read and watch at all of them.
+
+use crate::harness::{Cluster, Member, channel, http_get};
+use crate::keyspaces::{ask, ctl, ok};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+use tokio_stream::StreamExt as _;
+use tonic::{Code, Request};
+
+fn inside<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("quorate-keyspace", "t".parse().expect("a name"));
+    request
+}
+
+#[track_caller]
+fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+    let end = Instant::now() + Duration::from_secs(90);
+    while !is_so() {
+        assert!(Instant::now() < end, "never: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+fn metric(member: &Member, name: &str) -> u64 {
+    let (_, page) = http_get(&member.client(), "/metrics").expect("a page");
+    let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.and_then(|value| value.parse().ok()).expect("a number")
+}
+
+/// Writes and reads until it is over, without ever asking twice. The revisions of its puts, and its longest wait.
+async fn write(address: &str, newest: &AtomicI64, is_over: &AtomicBool) -> (Vec<i64>, Duration) {
+    let mut kv = KvClient::new(channel(address));
+    let (mut revisions, mut longest) = (Vec::new(), Duration::ZERO);
+    let key = bytes::Bytes::from(format!("k{address}"));
+    while !is_over.load(SeqCst) {
+        let (began, before) = (Instant::now(), newest.load(SeqCst));
+        let put = kv.put(inside(pb::PutRequest { key: key.clone(), ..Default::default() })).await;
+        let revision = put.expect("a put").into_inner().header.expect("a header").revision;
+        assert!(revision > before, "revision {revision} after {before}");
+        revisions.push(revision);
+        let before = newest.fetch_max(revision, SeqCst);
+        let got =
+            kv.range(inside(pb::RangeRequest { key: key.clone(), ..Default::default() })).await;
+        let got = got.expect("a get").into_inner();
+        assert!(got.header.expect("a header").revision >= before, "a stale read");
+        assert_eq!(
+            (got.kvs[0].mod_revision, got.kvs[0].version),
+            (revision, revisions.len() as i64)
+        );
+        longest = longest.max(began.elapsed());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    (revisions, longest)
+}
+
+/// Sees every revision up to the key `last`, and goes on where a stream ends, as clients do. That key's revision.
+async fn watch(address: &str) -> i64 {
+    let mut next = 2;
+    loop {
+        let (key, range_end) = ("a".into(), "z".into());
+        let create =
+            pb::WatchCreateRequest { key, range_end, start_revision: next, ..Default::default() };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        let asks =
+            tokio_stream::once(pb::WatchRequest { request_union }).chain(tokio_stream::pending());
+        let told = WatchClient::new(channel(address)).watch(inside(asks)).await;
+        let mut told = told.expect("a stream").into_inner();
+        let is_passing =
+            |status: &tonic::Status| assert_eq!(status.code(), Code::Unavailable, "{status}");
+        while let Ok(Some(response)) = told.message().await.inspect_err(is_passing) {
+            for kv in response.events.into_iter().filter_map(|event| event.kv) {
+                assert_eq!(kv.mod_revision, next);
+                if kv.key == "last" {
+                    return next;
+                }
+                next += 1;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_keyspace_moves_ten_times_and_no_request_fails() {
+    // No election but those that are asked for, however busy the machine is.
+    let cluster = Cluster::start("moves", 5, &["--election-timeout=3000"]);
+    let members = &cluster.members;
+    ok(&members[0], &["keyspace", "create", "t", "--copies=3"]);
+    static NEWEST: AtomicI64 = AtomicI64::new(1);
+    static IS_OVER: AtomicBool = AtomicBool::new(false);
+    let runtime = crate::harness::runtime;
+    let writer =
+        |at: String| std::thread::spawn(move || runtime().block_on(write(&at, &NEWEST, &IS_OVER)));
+    let writers: Vec<_> = members.iter().map(Member::client).map(writer).collect();
+    let at = members[0].client();
+    let watcher = std::thread::spawn(move || runtime().block_on(watch(&at)));
+    for on in ["0", "123", "234", "034", "12", "4", "0", "01234", "013", "124"] {
+        let on: Vec<&str> =
+            on.bytes().map(|n| members[usize::from(n - b'0')].name.as_str()).collect();
+        let told = ok(&members[1], &["keyspace", "place", "t", "--on", &on.join(",")]);
+        assert!(told.starts_with(&format!("t, {}, {}, ", on.len(), on.join(" "))), "{told}");
+    }
+    IS_OVER.store(true, SeqCst);
+    let (revisions, waits): (Vec<_>, Vec<_>) =
+        writers.into_iter().map(|it| it.join().expect("served")).unzip();
+    ok(&members[0], &["--keyspace=t", "put", "last", "x"]);
+    let mut revisions = revisions.concat();
+    revisions.sort_unstable();
+    eventually("the watcher has seen all", || watcher.is_finished());
+    assert!(revisions.iter().copied().eq(2..watcher.join().expect("in order")));
+    println!("{} puts; the longest put and get at each member: {waits:?}", revisions.len());
+}
+
+#[test]
+fn a_lost_member_is_made_up_for_and_gets_its_share_back() {
+    let mut cluster = Cluster::start("lost", 4, &["--keyspace-lost-after=2s"]);
+    let [first, .., last] = &mut cluster.members[..] else { unreachable!("there are four") };
+    for n in 0..4 {
+        ok(first, &["keyspace", "create", &format!("t{n}"), "--copies=3"]);
+        ok(first, &["keyspace", "create", &format!("everywhere{n}")]);
+        ok(first, &[&format!("--keyspace=t{n}"), "put", "k", &format!("of {n}")]);
+    }
+    let has = |copies| ctl(first, &["keyspace", "members"]).stdout.matches(copies).count();
+    eventually("each has three", || has(", 3, -") == 4);
+    last.kill();
+    eventually("copies are missed", || metric(first, "quorate_keyspaces_short_of_copies") == 3);
+    eventually("the others have all", || has(", 4, -") == 3 && has(", 0, away") == 1);
+    assert_eq!(metric(first, "quorate_keyspaces_short_of_copies"), 0);
+    first.says(&["keyspace has moved", "a member was lost"]);
+    last.start();
+    eventually("each has three again", || has(", 3, -") == 4);
+    let leads = format!(", all, -, {}, ", last.name);
+    eventually("it leads its share", || {
+        ok(first, &["keyspace", "where"]).matches(&leads).count() == 1
+    });
+    assert!(ok(first, &["keyspace", "drain", &last.name]).contains(", 0, drained"));
+    eventually("it leads nothing", || !ok(first, &["keyspace", "where"]).contains(&leads));
+    for n in 0..4 {
+        assert_eq!(ok(last, &[&format!("--keyspace=t{n}"), "get", "k"]), format!("k\nof {n}\n"));
+    }
+}
+
+#[test]
+fn a_member_answers_for_what_it_does_not_have() {
+    let flags = ["--keyspace-domain=kv.test", "--bcrypt-cost=4"];
+    let mut cluster = Cluster::start("relay", 3, &flags);
+    let [here, _, there] = &mut cluster.members[..] else { unreachable!("there are three") };
+    ctl(here, &["keyspace", "create", "t", "--copies=4"]).fails("a keyspace has 1 to 7 copies");
+    ok(here, &["keyspace", "create", "all"]);
+    ctl(here, &["keyspace", "place", "all", "--copies=1"]).fails("made to be on every member");
+    for (name, on) in [("t", &there.name), ("own", &here.name)] {
+        ok(here, &["keyspace", "create", name, "--copies=1"]);
+        ok(here, &["keyspace", "place", name, "--on", on]);
+        ok(here, &["--keyspace", name, "put", "k", "v"]);
+    }
+    let (status, json) = ask(&here.client(), "t.kv.test", "/v3/kv/range", r#"{"key":"aw=="}"#);
+    assert!(status == 200 && json.contains(r#""value":"dg==""#), "{json}");
+    assert!(ok(here, &["keyspace", "list", "t"]).starts_with("t, serving, 1, 2, "));
+    // From the third member to the second, which has the fewest.
+    ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
+    assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
+
+    // What members tell each other of a client, no client can say.
+    ok(here, &["--keyspace=t", "user", "add", "root:secret"]);
+    ok(here, &["--keyspace=t", "auth", "enable"]);
+    assert_eq!(ok(here, &["--keyspace=t", "--user=root:secret", "get", "k"]), "k\nv\n");
+    for member in [&*here, &*there] {
+        let mut get = inside(pb::RangeRequest { key: "k".into(), ..Default::default() });
+        let root_at_t = "cm9vdEB0".parse().expect("ASCII");
+        get.metadata_mut().insert("quorate-via-certificate", root_at_t);
+        let got = async { KvClient::new(channel(&member.client())).range(get).await };
+        let refusal = crate::harness::runtime().block_on(got).expect_err("nobody");
+        assert_eq!(refusal.message(), "etcdserver: user name is empty");
+    }
+    there.kill();
+    ctl(here, &["--keyspace=t", "put", "k", "w"]).fails("its members cannot be reached");
+
+    // Who goes on alone keeps what it has, and pretends to nothing else.
+    cluster.members.iter_mut().for_each(Member::kill);
+    let here = &mut cluster.members[0];
+    here.add_flag("--force-new-cluster");
+    here.start();
+    here.serves();
+    assert_eq!(ok(here, &["--keyspace=own", "get", "k"]), "k\nv\n");
+    ctl(here, &["--keyspace=t", "get", "k"]).fails("keyspace not found");
+}
