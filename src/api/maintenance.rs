@@ -138,7 +138,7 @@ impl Maintenance for MaintenanceService {
         &self,
         _: Request<pb::SnapshotRequest>,
     ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
-        snapshot::stream(&self.node, &self.node).await.map(Response::new)
+        snapshot::stream(&self.node, &self.node).await
     }
 
     async fn move_leader(

@@ -20,7 +20,10 @@ use tonic::codegen::http::{HeaderValue, Request, header};
 /// What our own tools name the keyspace in.
 pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
 
-/// The same where JSON is asked for.
+/// Where a snapshot says how many keyspaces it lacks, because they live on other members.
+pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
+
+/// `KEYSPACE_HEADER` where JSON is asked for.
 const BY_GATEWAY: &str = "grpc-metadata-quorate-keyspace";
 
 /// What the flags say of names.

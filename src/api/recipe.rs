@@ -178,7 +178,8 @@ impl Undo {
 
 impl Drop for Undo {
     fn drop(&mut self) {
-        if let Some(how) = self.how.take() {
+        // The client of a keyspace that moves away asks again elsewhere, and must not lose what it finds there.
+        if let Some(how) = self.how.take().filter(|_| !self.recipe.node.is_closed()) {
             // Nobody waits for it.
             let Recipe { node, caller } = &self.recipe;
             node.propose_and_forget(caller.clone(), how);

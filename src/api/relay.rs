@@ -54,6 +54,9 @@ impl Relay {
                 .http2_keep_alive_interval(SILENCE)
                 .keep_alive_timeout(SILENCE)
                 .keep_alive_while_idle(true)
+                // No refusal that quotes a request, and no number of cancelled ones, may end it for all.
+                .http2_max_header_list_size(u32::MAX / 8)
+                .http2_max_local_error_reset_streams(None)
                 .connect_with_connector_lazy(Opener { node: node.clone(), member })
         };
         let mut channels = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -94,6 +97,8 @@ pub fn tell_way(headers: &mut HeaderMap, keyspace: &str, via: &Via) {
         None => headers.remove(CERTIFICATE),
     };
     headers.remove(http::header::HOST);
+    // Whatever it names would be left out on the way.
+    headers.remove(http::header::CONNECTION);
 }
 
 /// How a request came to the member at the other end of the `tunnel`.
@@ -105,7 +110,10 @@ pub fn told_way(headers: &HeaderMap, tunnel: &Via) -> Via {
         // Its host name has been looked at.
         is_secure: true,
         certificate: text(CERTIFICATE).map(CertificateName),
-        keyspace: text(KEYSPACE),
+        // Never the default one for want of a name.
+        keyspace: Some(text(KEYSPACE).unwrap_or_default()),
+        // It has been counted against its own connection, and is not to be against its neighbours in the tunnel.
+        load: Default::default(),
         ..tunnel.clone()
     }
 }

@@ -5,6 +5,7 @@
 //! is written meanwhile. Once that is more than `GROWTH_BYTES_MAX` the snapshot ends with an error: a
 //! backup that fails is better than a full disk.
 
+use super::naming::LEFT_OUT_HEADER;
 use super::pieces::{Made, pieces};
 use super::proto::etcdserverpb as pb;
 use crate::backup::{Contents, PieceSum, Progress, SnapshotWriter};
@@ -12,8 +13,8 @@ use crate::node::NodeHandle;
 use crate::node::lanes::{InTurns, Patience, Place, TURN_STEPS};
 use crate::types::version::STORAGE_VERSION;
 use crate::types::{GroupId, StorageError};
-use tonic::Status;
 use tonic::codegen::BoxStream;
+use tonic::{Response, Status};
 
 /// How much longer the store's file may become for a snapshot's sake.
 const GROWTH_BYTES_MAX: u64 = 1 << 30;
@@ -45,7 +46,7 @@ fn make(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<Turned> {
 pub async fn stream(
     node: &NodeHandle,
     of: &NodeHandle,
-) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
+) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
     let place = node.place().await?;
     let contents = Contents::of_node(of)?;
     let elsewhere = |group: &GroupId| of.is_default() && node.home_of(*group).is_some();
@@ -63,7 +64,11 @@ pub async fn stream(
         spare_bytes: node.spare_bytes(),
         _place: place,
     };
-    Ok(pieces(node, rest, Patience::BACKUP, next))
+    let mut response = Response::new(pieces(node, rest, Patience::BACKUP, next));
+    if left_out > 0 {
+        response.metadata_mut().insert(LEFT_OUT_HEADER, left_out.into());
+    }
+    Ok(response)
 }
 
 async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::SnapshotResponse, Rest> {

@@ -157,6 +157,10 @@ impl NodeHandle {
         self.slot.is_whole.store(true, Ordering::Release);
         Ok(())
     }
+    /// Whether the keyspace's streams have been ended here.
+    pub fn is_closed(&self) -> bool {
+        self.slot.is_closed()
+    }
     /// False before the keyspace has come to this member, and after it has left.
     pub fn has_state(&self) -> bool {
         self.slot.applied().0 > 0

@@ -198,7 +198,11 @@ struct InboundStream {
 impl Inbound {
     /// A number for a new stream, if there is room for one more.
     pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
-        if self.closed || self.streams.len() >= limits::PEER_INBOUND_MAX {
+        // Members with many threads have many tunnels, which must leave room for raft.
+        let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
+        let tunnels =
+            self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
+        if self.closed || self.streams.len() - tunnels >= limits::PEER_INBOUND_MAX {
             return None;
         }
         self.next += 1;

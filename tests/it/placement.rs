@@ -120,9 +120,9 @@ fn a_lost_member_is_made_up_for_and_gets_its_share_back() {
     let [first, .., last] = &mut cluster.members[..] else { unreachable!("there are four") };
     for n in 0..4 {
         ok(first, &["keyspace", "create", &format!("t{n}"), "--copies=3"]);
-        ok(first, &["keyspace", "create", &format!("everywhere{n}")]);
         ok(first, &[&format!("--keyspace=t{n}"), "put", "k", &format!("of {n}")]);
     }
+    (0..4).for_each(|n| drop(ok(first, &["keyspace", "create", &format!("everywhere{n}")])));
     let has = |copies| ctl(first, &["keyspace", "members"]).stdout.matches(copies).count();
     eventually("each has three", || has(", 3, -") == 4);
     last.kill();
@@ -156,12 +156,18 @@ fn a_member_answers_for_what_it_does_not_have() {
         ok(here, &["keyspace", "place", name, "--on", on]);
         ok(here, &["--keyspace", name, "put", "k", "v"]);
     }
-    let (status, json) = ask(&here.client(), "t.kv.test", "/v3/kv/range", r#"{"key":"aw=="}"#);
+    // A header that asks for the keyspace's name to be left out on the way.
+    let host = "t.kv.test\r\nConnection: close, quorate-via-keyspace";
+    let (status, json) = ask(&here.client(), host, "/v3/kv/range", r#"{"key":"aw=="}"#);
     assert!(status == 200 && json.contains(r#""value":"dg==""#), "{json}");
     assert!(ok(here, &["keyspace", "list", "t"]).starts_with("t, serving, 1, 2, "));
     // From the third member to the second, which has the fewest.
     ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
     assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
+
+    let dir = crate::harness::TempDir::new("partial");
+    let saved = ctl(here, &["snapshot", "save", &dir.path().join("db").to_string_lossy()]);
+    assert!(saved.stderr.contains("2 keyspaces live on other members"), "{saved:?}");
 
     // What members tell each other of a client, no client can say.
     ok(here, &["--keyspace=t", "user", "add", "root:secret"]);

@@ -207,7 +207,7 @@ impl Keyspaces for KeyspacesService {
             return Err(ApiError::KeyspaceLoading.into());
         }
         within.read_barrier_in_any_phase().await?;
-        snapshot::stream(&self.node, &within).await.map(Response::new)
+        snapshot::stream(&self.node, &within).await
     }
 
     async fn load(

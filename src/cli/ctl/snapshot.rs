@@ -2,6 +2,7 @@
 
 use super::connect::Asker;
 use super::{Ctl, Done, Failure, INTERRUPTED, text};
+use crate::api::naming::LEFT_OUT_HEADER;
 use crate::api::proto::etcdserverpb as pb;
 use crate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::api::proto::quorate::KeyspaceExportRequest;
@@ -70,7 +71,13 @@ pub async fn fetch(
         Some(name) => KeyspacesClient::new(channel).export(KeyspaceExportRequest { name }).await,
         None => MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await,
     };
-    let mut stream = stream.map_err(text)?.into_inner();
+    let (told, mut stream, _) = stream.map_err(text)?.into_parts();
+    if let Some(count) = told.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()) {
+        eprintln!(
+            "Warning: {count} keyspaces live on other members and are not in this snapshot; save them \
+             with `keyspace export`"
+        );
+    }
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     let (mut at, mut sum, mut last) = (0, Context::new(&SHA256), None);
     let (mut version, mut progress) = (String::new(), None);

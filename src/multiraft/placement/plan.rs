@@ -53,7 +53,8 @@ impl<'a> Planner<'a> {
         let has_quorum = |of: &Members| of.difference(away).count() > of.len() / 2;
         // A group without one cannot change, and must not keep the others waiting.
         let able = || root.catalogue.placements().filter(|(_, it)| has_quorum(&it.homes));
-        let goes_on = |it: &Placement| it.target.difference(&it.homes).all(|id| !away.contains(id));
+        let goes_on =
+            |it: &Placement| it.holders.difference(&it.homes).all(|id| !away.contains(id));
         let mut under_way = able().filter(|(_, it)| it.is_moving() && goes_on(it)).count();
         let mut commands = BTreeMap::new();
         for next in [Planner::needed, Planner::better] {
@@ -78,7 +79,10 @@ impl<'a> Planner<'a> {
         for &id in &it.target {
             let Some(reason) = self.must_go(id) else { continue };
             let mut target = without(&it.target, id);
-            let instead = self.best(group, it, &target);
+            // Rather than nobody, the one whose place it was to take.
+            let former = it.homes.difference(&it.target).find(|id| self.loads.contains_key(id));
+            let former = former.copied().filter(|_| !it.homes.contains(&id));
+            let instead = self.best(group, it, &target).or(former);
             target.extend(instead);
             if target.is_empty() && !it.homes.contains(&id) {
                 return Some((it.homes.clone(), reason));

@@ -138,3 +138,13 @@ fn what_comes_late_ends_no_replica() {
     root.run(to(1, 1)).expect("placed");
     assert_eq!(root.of(G).holders, ids(&[2]), "not back before it has forgotten");
 }
+
+#[test]
+fn a_copy_stays_if_its_successor_is_lost_on_the_way() {
+    let mut root = Root::new(3, 0, 2);
+    root.create("k", 2, &[3]).expect("made");
+    root.mark(1, "", true, false);
+    let (target, reason) = (ids(&[2, 3]), Reason::Drained);
+    root.run(PlaceCommand::Move { group: G, moves: 0, target, reason }).expect("placed");
+    assert_eq!(root.settle(&[3]), [1, 1, 0]);
+}
