@@ -60,13 +60,19 @@ impl Naming {
             }
         }
         let mut names = names.into_iter();
-        let Some(name) = names.next() else { return Ok(None) };
+        let Some(name) = names.next() else { return Ok(self.of_certificate(via)) };
         match names.find(|other| *other != name) {
             None => Ok(Some(name)),
             Some(other) => Err(Status::permission_denied(format!(
                 "quorate: the request is for keyspace {name:?} by one sign and for {other:?} by another"
             ))),
         }
+    }
+
+    /// The only one in which a certificate for `user@keyspace` is anybody.
+    fn of_certificate(&self, via: &Via) -> Option<String> {
+        let (_, name) = via.certificate.as_ref()?.0.rsplit_once('@')?;
+        (self.domain.is_some() && is_keyspace_name(name)).then(|| name.to_string())
     }
 
     /// The keyspace that a host name begins with.
@@ -133,6 +139,17 @@ mod tests {
         let off = Naming::default();
         let request = Request::builder().uri("http://a.kv.example/x").body(()).expect("a request");
         assert_eq!(off.named(&request, &Via::default(), |_| false).expect("no sign"), None);
+    }
+
+    #[test]
+    fn a_certificate_speaks_where_nothing_else_does() {
+        let of = |host, name: &str| {
+            let certificate = Some(crate::api::caller::CertificateName(name.into()));
+            named(host, Via { certificate, ..Via::default() }, None).expect("one sign")
+        };
+        assert_eq!(of("10.0.0.1:1", "root@a").as_deref(), Some("a"));
+        assert_eq!(of("b.kv.example", "root@a").as_deref(), Some("b"));
+        assert_eq!((of("10.0.0.1:1", "root"), of("10.0.0.1:1", "ann@a.example")), (None, None));
     }
 
     #[test]

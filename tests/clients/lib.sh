@@ -9,7 +9,8 @@
 #   stop_member FOLDER N                   for good
 #   stop_cluster FOLDER
 #
-# With KEYSPACE=NAME clients meet that keyspace, each member's at a port of its own, and know nothing of it.
+# With KEYSPACE=NAME clients meet that keyspace, each member's at a port of its own, and know nothing of it. With
+# DOMAIN=D besides they dial NAME.D instead, which must be 127.0.0.1; with COPIES=N it is on so many members.
 #
 # SERVER is the binary; it must be set. Any server with etcd's flags will do.
 
@@ -74,6 +75,7 @@ start_cluster() { # FOLDER COUNT FLAGS...
     clients+=("${ports[2 * n]}")
     own=()
     [ -z "${KEYSPACE:-}" ] || own=(--listen-keyspace-urls "$KEYSPACE=http://127.0.0.1:${ports[2 * count + n]}")
+    [ -z "${DOMAIN:-}" ] || own=(--keyspace-domain "$DOMAIN")
     _spawn "$folder" "$n" "${ports[2 * n]}" "${ports[2 * n + 1]}" "${own[@]}" \
       --initial-cluster "$cluster" --initial-cluster-token "clients-$$" --initial-cluster-state new "$@"
   done
@@ -81,8 +83,9 @@ start_cluster() { # FOLDER COUNT FLAGS...
   export ENDPOINTS MEMBERS_DIR
   wait_healthy 30 "${clients[@]}"
   if [ -n "${KEYSPACE:-}" ]; then
-    curl -fs -d "{\"name\":\"$KEYSPACE\"}" "http://127.0.0.1:${clients[0]}/v3/keyspace/create"
+    curl -fs -d "{\"name\":\"$KEYSPACE\",\"copies\":${COPIES:-0}}" "http://127.0.0.1:${clients[0]}/v3/keyspace/create"
     ENDPOINTS=$(printf ',127.0.0.1:%s' "${ports[@]:2 * count}")
+    [ -z "${DOMAIN:-}" ] || ENDPOINTS=$(printf ",$KEYSPACE.$DOMAIN:%s" "${clients[@]}")
     ENDPOINTS=${ENDPOINTS#,}
   fi
 }
