@@ -96,7 +96,7 @@ const MEMBERS: Tier = Tier {
     },
     plan: |seed| Plan::of(seed).summary(),
     seeds: 1..1_001,
-    budget: Duration::from_secs(140),
+    budget: Duration::from_secs(100),
 };
 
 const SERVERS: Tier = Tier {
@@ -104,7 +104,7 @@ const SERVERS: Tier = Tier {
     play: |job| simulated(job.seed.number, tier2::play(job.clone())),
     plan: |seed| tier2::plan(seed).summary(),
     seeds: 1..101,
-    budget: Duration::from_secs(60),
+    budget: Duration::from_secs(30),
 };
 
 /// What came of one seed.
