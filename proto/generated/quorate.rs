@@ -29,11 +29,11 @@ pub struct KeyspacePlacement {
     #[prost(uint64, tag = "1")]
     pub copies: u64,
     /// Where they were asked to be.
-    #[prost(uint64, repeated, tag = "2")]
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
     pub pins: ::prost::alloc::vec::Vec<u64>,
-    #[prost(uint64, repeated, tag = "3")]
+    #[prost(uint64, repeated, packed = "false", tag = "3")]
     pub homes: ::prost::alloc::vec::Vec<u64>,
-    #[prost(uint64, repeated, tag = "4")]
+    #[prost(uint64, repeated, packed = "false", tag = "4")]
     pub moving_to: ::prost::alloc::vec::Vec<u64>,
     /// Of its newest move, for people.
     #[prost(string, tag = "5")]

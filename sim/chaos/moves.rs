@@ -82,7 +82,7 @@ impl World {
     /// Waits until all keyspaces are where they should be, and stay there.
     pub fn moves_end(&mut self) -> Checked {
         let end = self.now_us + MOVES_MAX * (self.bound_with_backlog_us() / 2 + self.fetch_us());
-        while self.plan.on(Fault::GroupMove) {
+        while self.plan.on(Fault::GroupMove) && self.now_us < end {
             let before = self.chaos.roster.root.clone();
             self.leave_joint();
             self.run_until(self.now_us + SECOND + 2 * self.plan.election_us())?;

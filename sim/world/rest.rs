@@ -88,11 +88,15 @@ impl World {
             // While one lease after the other ends, the group has work.
             let leases = |world: &World| world.judges.history.model(group).leases().len();
             let mut left = leases(self);
-            while !self.run_to(self.now_us + self.bound_us(), rests)? {
-                let before = std::mem::replace(&mut left, leases(self));
-                let awake = self.awake(group);
-                ensure!(left < before, "sleepless", "group {group} stays awake on {awake:?}");
+            while !self.run_to(self.now_us + self.bound_us(), rests)? && leases(self) < left {
+                left = leases(self);
             }
+            ensure!(
+                rests(self),
+                "sleepless",
+                "group {group} stays awake on {:?}",
+                self.awake(group)
+            );
         }
         Ok(())
     }

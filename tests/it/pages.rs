@@ -72,7 +72,7 @@ fn disk_full() {
 
 #[test]
 fn upgrade() {
-    works("upgrade.md", "127.3.11");
+    works("upgrade.md", "127.3.32");
 }
 
 #[test]

@@ -16,6 +16,8 @@ fn come_to_rest(cluster: &mut Cluster) {
 
 fn resting() -> Cluster {
     let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.rests.woken_per_tick = 2);
+    // Until each member has been given its share to lead.
+    cluster.run(6_000);
     come_to_rest(&mut cluster);
     cluster
 }
@@ -56,6 +58,7 @@ fn they_outlive_a_member_and_bring_it_up_to_date_unasked() {
     cluster.start(gone).unwrap();
     come_to_rest(&mut cluster);
     assert_eq!(cluster.value(gone, SOME, "a").unwrap(), "1");
+    cluster.run_until("it leads again", 7_000, |cluster| cluster.leader(SOME) == Some(gone));
 }
 
 #[test]
