@@ -77,7 +77,7 @@ impl World {
     }
 
     /// What the log gives up must be in the store for good: the start of a fetched state in the
-    /// newest checkpoint, trimmed entries in both.
+    /// newest checkpoint, trimmed entries in both. A log that goes altogether is needed by neither.
     pub fn check_given_up(&self, m: usize, records: &[Record]) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
         let store = live.applier().store();
@@ -89,6 +89,16 @@ impl World {
                 Record::Trim { group, index, .. } => {
                     let both = vec![store.group_metas(), store.older_group_metas()];
                     (*group, *index, both, "older")
+                }
+                Record::DropGroup { group } => {
+                    let both = [store.group_metas(), store.older_group_metas()];
+                    let held = both.iter().filter_map(|metas| applied(metas, *group)).max();
+                    ensure!(
+                        held.unwrap_or_default() == LogIndex::ZERO,
+                        "log-before-store",
+                        "member {m} drops the log of group {group}, and a checkpoint has {held:?}"
+                    );
+                    continue;
                 }
                 _ => continue,
             };
