@@ -408,7 +408,7 @@ impl Live {
         group: GroupId,
         request: &RangeRequest,
     ) -> Result<(RangeReply, i64), StorageError> {
-        let view = self.applier().view(group).expect("every member has every group");
+        let view = self.applier().view(group).expect("the member has the group");
         match view.range(request) {
             Ok(reply) => Ok((reply, view.revision())),
             Err(ReadError::Storage(error)) => Err(error),
@@ -422,7 +422,7 @@ impl Live {
     }
 
     fn read_leases(&self, group: GroupId) -> Result<Vec<LeaseRow>, StorageError> {
-        let view = self.applier().view(group).expect("every member has every group");
+        let view = self.applier().view(group).expect("the member has the group");
         let mut all = Vec::new();
         for info in view.leases()? {
             let whole = view.lease(info.id, true)?;
@@ -434,12 +434,12 @@ impl Live {
 
     /// (revision, compact revision, alarms) of what is applied.
     pub fn numbers(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
-        let view = self.applier().view(group).expect("every member has every group");
+        let view = self.applier().view(group).expect("the member has the group");
         (view.revision(), view.compact_revision(), view.alarms(None))
     }
 
     pub fn users(&self, group: GroupId) -> UserRows {
-        let view = self.applier().view(group).expect("every member has every group");
+        let view = self.applier().view(group).expect("the member has the group");
         let auth = view.auth();
         let users = auth.users().map(|(name, user)| {
             (name.clone(), user.password_hash.clone(), user.roles.iter().cloned().collect())
@@ -463,7 +463,7 @@ impl Live {
 
     /// HashKV at the newest revision: (hash, compact revision).
     pub fn hash_kv(&self, group: GroupId) -> (u32, i64) {
-        let view = self.applier().view(group).expect("every member has every group");
+        let view = self.applier().view(group).expect("the member has the group");
         match view.hash_kv(0) {
             Ok(kv) => (kv.hash, kv.compact_revision),
             Err(error) => panic!("HashKV of the newest revision fails: {error:?}"),

@@ -7,7 +7,8 @@
 //!
 //! A group is born with the voters of its creation, at one fixed point of its log. A member of
 //! that time begins there, whenever it hears of the group, for it cannot have voted in it before;
-//! a member that came later begins with nothing and is filled by the group's leader.
+//! a member that came later begins with nothing and is filled by the group's leader. So does
+//! one that gets a group back which had moved away (`placement`).
 
 use super::root::{RootState, row};
 use crate::btree::Tree;

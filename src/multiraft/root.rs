@@ -62,7 +62,7 @@ impl RootState {
         self.departing.as_ref().map(|(_, change)| change.removes()).unwrap_or_default()
     }
 
-    /// The voters that are not.
+    /// The voters that are not about to be removed.
     pub fn staying(&self) -> BTreeSet<NodeId> {
         let departing = self.departing();
         self.voters().map(|member| member.id).filter(|id| !departing.contains(id)).collect()

@@ -1,5 +1,6 @@
 //! Groups as the catalogue has them: replicas begin and end with it, their logs go when no
-//! checkpoint needs them any more, and their configurations follow the membership.
+//! checkpoint needs them any more, and their configurations follow the membership (those of placed
+//! groups follow `moves`).
 //!
 //! The order in which a destroyed group goes: the replica at once, its trees with the next
 //! checkpoint, its log only when neither valid checkpoint holds the group. Were the log first, a

@@ -39,7 +39,7 @@ pub(super) struct Moves {
 pub(super) struct Mover {
     /// Where its log ended before it added each learner.
     added_after: BTreeMap<NodeId, LogIndex>,
-    /// Where it ended when a change was last proposed.
+    /// Where its log ended when a change was last proposed.
     proposed: LogIndex,
     /// What was committed a tick ago: who has that keeps up.
     commit: LogIndex,
