@@ -57,7 +57,7 @@ for arch in "$@"; do
   # For buckets.
   cp /etc/ssl/certs/ca-certificates.crt "$out/image/$debian/etc/ssl/certs/"
 
-  cargo deb --no-build --no-strip --target "$target" --output "$out/quorate_${version}_$debian.deb"
+  cargo deb -p quorate-cli --no-build --no-strip --target "$target" --output "$out/quorate_${version}_$debian.deb"
 done
 
 cargo sbom --output-format spdx_json_2_3 >"$out/quorate-$version.spdx.json"

@@ -9,7 +9,7 @@ use crate::loads::{puts, wait_ready};
 use crate::{Options, harness, written_mb};
 use std::collections::BTreeMap;
 
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/counters.txt");
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../benches/counters.txt");
 const PUTS: u64 = 60_000;
 /// Of these the cheapest counts.
 const ROUNDS: usize = 5;

@@ -39,6 +39,18 @@ pub struct Figures {
 /// Closed-loop load: each client sends its next request when the last one is answered. At most
 /// 100 clients share a connection.
 pub async fn run(cluster: &Cluster, load: Load, clients: usize, seconds: f64) -> Figures {
+    let all = Duration::from_secs_f64(seconds);
+    run_until(cluster, load, clients, all / 10, tokio::time::sleep(all)).await
+}
+
+/// What happens while caches and connections get `warm` is not counted.
+pub async fn run_until(
+    cluster: &Cluster,
+    load: Load,
+    clients: usize,
+    warm: Duration,
+    end: impl Future<Output = ()>,
+) -> Figures {
     let addresses = cluster.addresses();
     let mut connections = Vec::new();
     for at in 0..clients.div_ceil(100).max(addresses.len().min(clients)) {
@@ -48,21 +60,17 @@ pub async fn run(cluster: &Cluster, load: Load, clients: usize, seconds: f64) ->
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
     let latencies = Rc::new(RefCell::new(Vec::<u32>::with_capacity(1 << 20)));
     let failures = Rc::new(Cell::new(0_u64));
-    let begun = Instant::now();
-    // The first tenth warms caches and connections and is not counted.
-    let counted_from = begun + Duration::from_secs_f64(seconds * 0.1);
-    let end = begun + Duration::from_secs_f64(seconds);
+    let counted_from = Instant::now() + warm;
+    let is_over = Rc::new(Cell::new(false));
     let mut tasks = Vec::new();
     for client in 0..clients {
         let connection = connections[client % connections.len()].clone();
         let (value, latencies, failures) = (value.clone(), latencies.clone(), failures.clone());
+        let is_over = is_over.clone();
         let mut state = 0x9e37_79b9_u64.wrapping_mul(client as u64 + 1) | 1;
         tasks.push(tokio::task::spawn_local(async move {
-            loop {
+            while !is_over.get() {
                 let start = Instant::now();
-                if start >= end {
-                    return;
-                }
                 state ^= state << 13;
                 state ^= state >> 7;
                 state ^= state << 17;
@@ -81,6 +89,8 @@ pub async fn run(cluster: &Cluster, load: Load, clients: usize, seconds: f64) ->
     }
     tokio::time::sleep_until(counted_from.into()).await;
     let cpu = cluster.cpu_seconds();
+    end.await;
+    is_over.set(true);
     for task in tasks {
         let _ = task.await;
     }

@@ -24,15 +24,13 @@ mod large;
 mod loads;
 mod mix;
 mod plot;
+mod shrink;
 mod throughput;
 mod watch;
 
 use clap::Parser;
 use cluster::{Cluster, Kind};
 use std::path::PathBuf;
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Quorate beside etcd, alternately in one run, as ratios.
 #[derive(Parser)]
@@ -70,6 +68,12 @@ struct Options {
     /// Only this: so many keyspaces on three members; one of them gets --keys.
     #[arg(long)]
     keyspaces: Option<u64>,
+    /// Only this: puts while the file of --keys keys gets shorter.
+    #[arg(long)]
+    shrink: bool,
+    /// Only this: puts on each of these builds of Quorate, in turn.
+    #[arg(long, value_delimiter = ',')]
+    builds: Vec<PathBuf>,
     /// Where the mix writes its figures, one line a minute.
     #[arg(long, default_value = "mix.csv")]
     csv: PathBuf,
@@ -101,6 +105,14 @@ async fn run(options: &Options) -> bool {
     }
     if let Some(count) = options.keyspaces {
         keyspaces::run(options, count).await;
+        return false;
+    }
+    if options.shrink {
+        shrink::run(options).await;
+        return false;
+    }
+    if !options.builds.is_empty() {
+        throughput::of_builds(options).await;
         return false;
     }
     if let Some(minutes) = options.mix {

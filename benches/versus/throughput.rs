@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, Kind};
 use crate::loads::{self, Figures, KEY_SPACE, Load, VALUE_BYTES};
 use crate::{Options, median, order, ratio, servers};
+use std::path::PathBuf;
 
 pub async fn run(options: &Options, members: usize, clients: &[usize], secure: bool) {
     let tls = if secure { ", clients with TLS" } else { "" };
@@ -31,16 +32,45 @@ pub async fn run(options: &Options, members: usize, clients: &[usize], secure: b
     let loads = [Load::Put, Load::Get { serializable: false }, Load::Get { serializable: true }];
     for load in loads {
         for &clients in clients {
-            let mut all: Vec<Vec<Figures>> = vec![Vec::new(); clusters.len()];
-            for round in 0..options.rounds {
-                for at in order(clusters.len(), round) {
-                    let figures = loads::run(&clusters[at], load, clients, options.seconds).await;
-                    all[at].push(figures);
-                }
-            }
-            report(load, clients, &clusters, &all);
+            report(load, clients, &clusters, &in_turn(options, &clusters, load, clients).await);
         }
     }
+}
+
+/// Before and after a change.
+pub async fn of_builds(options: &Options) {
+    for &members in &options.members {
+        let start = |build: &PathBuf| Cluster::start(Kind::Quorate, build, members, false);
+        let clusters: Vec<Cluster> = options.builds.iter().map(start).collect();
+        for cluster in &clusters {
+            loads::wait_ready(cluster).await;
+        }
+        for &clients in &options.clients {
+            println!("== {members} member(s), {clients} clients: puts/s, p50 ms, p99 ms, cpu us");
+            let all = in_turn(options, &clusters, Load::Put, clients).await;
+            for (build, rounds) in options.builds.iter().zip(all) {
+                let Figures { per_second, p50_ms, p99_ms, cpu_us } = middle(&rounds);
+                let build = build.display();
+                println!("{per_second:>9.0} {p50_ms:>8.2} {p99_ms:>8.2} {cpu_us:>7.1}  {build}");
+            }
+        }
+    }
+}
+
+/// The rounds of each cluster.
+async fn in_turn(
+    options: &Options,
+    clusters: &[Cluster],
+    load: Load,
+    clients: usize,
+) -> Vec<Vec<Figures>> {
+    let mut all = vec![Vec::new(); clusters.len()];
+    for round in 0..options.rounds {
+        for at in order(clusters.len(), round) {
+            all[at].push(loads::run(&clusters[at], load, clients, options.seconds).await);
+        }
+    }
+    all
 }
 
 fn middle(rounds: &[Figures]) -> Figures {

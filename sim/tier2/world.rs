@@ -20,13 +20,13 @@ use quorate::api::front::{Front, Setup};
 use quorate::api::rpcs::Counters;
 use quorate::api::server::Answer as _;
 use quorate::api::tokens::AuthOptions;
-use quorate::cli::config::Config;
-use quorate::cli::{serve, server_config};
 use quorate::io::{Io, MemDisk};
 use quorate::node::shared::{Ended, Observer};
 use quorate::node::shell::Running;
 use quorate::node::{NodeHandle, start};
 use quorate::types::{Entry, GroupId, NodeId};
+use quorate_cli::config::Config;
+use quorate_cli::{serve, server_config};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 

@@ -25,7 +25,7 @@ use super::naming::Naming;
 use super::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
 use super::relay::{self, Relay};
 use super::rpcs::{self, Counters, RPCS, Rpc};
-use super::server::{Answer, Via, others_first};
+use super::server::{Answer, OpenPort, Server, ServerOptions, Via, others_first};
 use super::tokens::AuthOptions;
 use super::traces::{Open, Tracer};
 use super::users::AuthService;
@@ -33,6 +33,7 @@ use super::watch::WatchService;
 use crate::io::{BoxFuture, Mono};
 use crate::multiraft::RootState;
 use crate::node::NodeHandle;
+use crate::tls::Guest;
 use crate::transport::Tunnel;
 use crate::types::limits::GRPC_OVERHEAD_BYTES;
 use crate::types::url::Url;
@@ -130,6 +131,18 @@ impl Front {
     /// One for each serving thread, for the default keyspace.
     pub fn new(node: &NodeHandle, setup: Setup) -> Front {
         Front::of(node.of_thread(), None, setup)
+    }
+
+    /// `Server::start` for fronts. What is generic is compiled where it is called, and this package is the one that
+    /// every build optimises.
+    pub fn serve(
+        ports: Vec<OpenPort>,
+        strangers: mpsc::Receiver<Guest>,
+        options: &ServerOptions,
+        shards: &Arc<[Arc<Counters>]>,
+        make: &dyn Fn(Arc<Counters>) -> Front,
+    ) -> std::io::Result<Server> {
+        Server::start(ports, Some(strangers), options, shards, make)
     }
 
     fn of(node: NodeHandle, keyspace: Option<String>, setup: Setup) -> Front {
@@ -399,7 +412,7 @@ impl Answer for Front {
 
     fn beside(&self) -> impl Future<Output = ()> + Send + 'static {
         let node = self.0.node.clone();
-        async move { node.wake_streams().await }
+        async move { node.attend().await }
     }
 }
 

@@ -344,24 +344,25 @@ impl<A: Answer> Serving<A> {
             .build()
             .expect("the kernel has room for one more epoll");
         runtime.block_on(async {
-            let mut beside = JoinSet::new();
-            beside.spawn(self.answer.beside());
+            // Ends with the runtime: the last answers need it.
+            tokio::spawn(self.answer.beside());
+            let mut accepting = JoinSet::new();
             if let Some((ports, strangers, workers)) = accept {
                 for OpenPort { bound, entrance } in ports {
                     let acceptor =
                         bound.watch(&CLIENTS).expect("a listening socket can be watched");
-                    beside.spawn(accept_all(acceptor, entrance, workers.clone()));
+                    accepting.spawn(accept_all(acceptor, entrance, workers.clone()));
                 }
                 if let Some(tunnels) = self.answer.tunnels() {
-                    beside.spawn(accept_from(tunnels, Arrival::Member, workers.clone()));
+                    accepting.spawn(accept_from(tunnels, Arrival::Member, workers.clone()));
                 }
                 if let Some(strangers) = strangers {
-                    beside.spawn(accept_from(strangers, Arrival::Stranger, workers));
+                    accepting.spawn(accept_from(strangers, Arrival::Stranger, workers));
                 }
             }
             let connections = self.serve(inbox).await;
             // Closes the listeners: whoever connects from now on is refused.
-            drop(beside);
+            drop(accepting);
             let drained = async {
                 let mut connections = connections;
                 while connections.join_next().await.is_some() {}

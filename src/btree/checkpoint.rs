@@ -42,6 +42,8 @@ const NODES_PER_STEP: usize = 256;
 /// Bytes written between syncs, so that the last sync has little left to wait for and the log,
 /// on the same device, is never behind a long flush.
 const BYTES_PER_SYNC: u64 = 8 << 20;
+/// The same for one that is gentle: about what a batch of the log takes.
+const GENTLE_BYTES_PER_SYNC: u64 = 224 << 10;
 
 /// A checkpoint on its way. Call `step` until it is `Done`; each step does one bounded piece of
 /// I/O. Lives on any thread.
@@ -60,6 +62,7 @@ pub struct CheckpointJob {
     loose: Vec<Arc<Loose>>,
     writer: RunWriter,
     unsynced: u64,
+    bytes_per_sync: u64,
     /// What the pages in use were thought to be when the views were taken.
     in_use_before: i64,
     /// What the caller listed; holds the roots that are being written.
@@ -133,6 +136,7 @@ impl CheckpointJob {
             loose: Vec::new(),
             writer: RunWriter::new(checkpoint, false),
             unsynced: 0,
+            bytes_per_sync: BYTES_PER_SYNC,
             in_use_before: store.0.in_use.load(Ordering::Relaxed),
             trees,
             finished: false,
@@ -170,6 +174,12 @@ impl CheckpointJob {
         Phase::NextTree
     }
 
+    /// Makes the pieces between two syncs short, or long again. Whether the next step ends one.
+    pub fn set_gentle(&mut self, is_gentle: bool) -> bool {
+        self.bytes_per_sync = if is_gentle { GENTLE_BYTES_PER_SYNC } else { BYTES_PER_SYNC };
+        self.unsynced >= self.bytes_per_sync
+    }
+
     /// One bounded piece of work. An error is final: the member stops.
     pub fn step(&mut self) -> Result<Step, StorageError> {
         if self.store.0.poisoned.load(Ordering::Acquire) {
@@ -196,7 +206,7 @@ impl CheckpointJob {
 
     fn advance(&mut self) -> Result<Step, StorageError> {
         let store = Arc::clone(&self.store.0);
-        if self.unsynced >= BYTES_PER_SYNC {
+        if self.unsynced >= self.bytes_per_sync {
             self.unsynced = 0;
             store.pager.file.sync_data()?;
             return Ok(Step::More);

@@ -6,7 +6,7 @@ use super::store::StoreInner;
 use crate::types::StorageError;
 
 /// Bytes of one write. Long enough that a disk streams, short enough to be one bounded step.
-const RUN_BYTES_MAX: usize = 512 << 10;
+const RUN_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct RunWriter {

@@ -38,8 +38,8 @@ pub use mem_disk::MemDisk;
 pub use net::{Connection, Listener, Net, ReadHalf, WriteHalf};
 pub use os_disk::OsDisk;
 pub use seldom::{Seldom, Told};
-pub(crate) use select::biased_select;
-pub use tasks::{TaskHandle, TaskKind, Tasks};
+pub use select::biased_select;
+pub use tasks::{TaskHandle, TaskKind, Tasks, yield_now};
 pub use unsynced::UnsyncedDisk;
 
 use std::future::Future;

@@ -54,6 +54,7 @@ pub fn never() -> std::future::Pending<Infallible> {
     pending()
 }
 
+#[macro_export]
 macro_rules! biased_select {
     (@wait) => { $crate::io::select::never() };
     (@wait ($takes_part:expr, $future:expr) $($more:tt)*) => {
@@ -78,7 +79,7 @@ macro_rules! biased_select {
         $crate::io::biased_select!(@chosen out $(($pattern, $then))+)
     }};
 }
-pub(crate) use biased_select;
+pub use biased_select;
 
 #[cfg(test)]
 mod tests {

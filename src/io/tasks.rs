@@ -21,6 +21,19 @@ pub trait Tasks: Send + Sync {
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle;
 }
 
+/// Goes on after the tasks of this thread that are ready.
+pub async fn yield_now() {
+    let mut has_waited = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 /// A running task. Dropping the handle leaves it running.
 #[derive(Clone, Debug)]
 pub struct TaskHandle {

@@ -20,10 +20,11 @@ use rand::rngs::SysRng;
 use std::future::poll_fn;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, Runtime};
 
 /// Room that one read is given at least.
 const READ_BYTES_MIN: usize = 16 << 10;
@@ -37,6 +38,11 @@ pub fn io(shared: Handle) -> Io {
         tasks: Arc::new(TokioTasks { shared }),
         entropy: Arc::new(OsEntropy),
     }
+}
+
+/// Runs the shared tasks on this thread until `main` ends. Not generic, so that their loop is compiled and optimised here.
+pub fn block_on(runtime: &Runtime, main: Pin<&mut dyn Future<Output = ()>>) {
+    runtime.block_on(main);
 }
 
 #[derive(Clone, Copy, Debug)]

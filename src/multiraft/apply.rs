@@ -90,7 +90,6 @@ pub struct AppliedBatch {
     pub group: GroupId,
     /// The last entry of the job; the group's applied index unless entries were skipped.
     pub index: LogIndex,
-    #[cfg_attr(not(any(test, feature = "inside")), allow(dead_code))]
     pub term: Term,
     /// Entries of this process's own requests, in log order.
     pub results: Vec<AppliedEntry>,

@@ -137,6 +137,15 @@ impl Applier {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
 
+    /// Whether the one that runs should take all that the disk gives: somebody waits, or `is_overfull` is near.
+    pub fn is_checkpoint_urgent(&self) -> bool {
+        self.running.is_some()
+            && (!self.owed.is_empty()
+                || self.is_asked_to_defragment()
+                || self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(2)
+                || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
+    }
+
     pub fn is_checkpoint_running(&self) -> bool {
         self.running.is_some()
     }

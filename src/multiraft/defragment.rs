@@ -22,6 +22,8 @@ use std::collections::BTreeMap;
 /// Pages moved in one step: a few milliseconds, even when they have to be read from the disk. With a
 /// small cache fewer, since they wait in it.
 const STEP_PAGES_MAX: u64 = 128;
+/// Where nobody has asked for it, a step is no longer than a few puts.
+const UNASKED_STEP_PAGES_MAX: u64 = 8;
 /// Rounds at most. The first one moves nearly all; another follows only while it pays.
 const ROUNDS_MAX: u32 = 4;
 /// A round pays when it has shortened the file by one part in so many, and a file is packed when
@@ -72,7 +74,6 @@ impl Applier {
         true
     }
 
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_asked_to_defragment(&self) -> bool {
         self.defragmentation.as_ref().is_some_and(|running| running.asked)
     }
@@ -154,7 +155,10 @@ impl Applier {
                 self.store.pack(Some(offset));
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
             }
-            Phase::Moving { offset, group, from } => self.move_tail(offset, group, from)?,
+            Phase::Moving { offset, group, from } => {
+                let pages_max = if running.asked { STEP_PAGES_MAX } else { UNASKED_STEP_PAGES_MAX };
+                self.move_tail(offset, group, from, pages_max)?
+            }
         };
         self.defragmentation = Some(running);
         Ok(None)
@@ -172,9 +176,10 @@ impl Applier {
         offset: u64,
         group: GroupId,
         from: (usize, Vec<u8>),
+        pages_max: u64,
     ) -> Result<Phase, StorageError> {
         let dirty = self.store.sizes().dirty_bytes;
-        let step_pages = (self.cache_bytes_max >> 16).clamp(1, STEP_PAGES_MAX) as usize;
+        let step_pages = (self.cache_bytes_max >> 16).clamp(1, pages_max) as usize;
         let next = match self.groups.range_mut(group..).next() {
             Some((&found, state)) => {
                 // The group that was at its turn may have been destroyed meanwhile.

@@ -15,7 +15,9 @@ use crate::btree::View;
 use crate::types::command::{
     Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::types::reply::{Reply, ReplyOp, TxnReply};
+#[cfg(any(test, feature = "inside"))]
+use crate::types::reply::Reply;
+use crate::types::reply::{ReplyOp, TxnReply};
 use crate::types::{ApiError, StorageError};
 use std::cmp::Ordering;
 

@@ -79,7 +79,6 @@ pub enum Effect {
     Pressure(Pressure),
     Tokens {
         group: GroupId,
-        #[cfg_attr(not(any(test, feature = "inside")), allow(dead_code))]
         applied: LogIndex,
         changes: Vec<TokenChange>,
     },
@@ -129,10 +128,8 @@ pub enum Told {
         group: GroupId,
         meta: SnapshotMeta,
     },
-    /// A checkpoint is durable, so long after it began.
-    Saved {
-        took_ms: u64,
-    },
+    /// A checkpoint is durable.
+    Saved,
     Compacted(Compacted),
     Defragments {
         path: PathBuf,

@@ -2,11 +2,12 @@
 //! makes every step an event of its own, the async shell takes it apart and puts the pieces on threads.
 
 use super::core::Core;
-use super::effect::Effect;
 use super::lanes::{LogLane, StateLane, StoreLane};
 use crate::io::DiskLock;
-use crate::types::{GroupId, StorageError};
+use crate::types::GroupId;
 use std::fmt;
+#[cfg(any(test, feature = "inside"))]
+use {super::effect::Effect, crate::types::StorageError};
 
 /// See the module's documentation. Every field is `Send` and shares with the others nothing but
 /// the store's pages, so that a shell may move them to threads of their own.

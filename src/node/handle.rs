@@ -7,12 +7,13 @@
 //! It knows nothing of gRPC, HTTP or encodings on the client wire.
 
 use super::action::{Action, Answer, Token};
+use super::bell::{self, Bell};
 use super::membership::MembershipChange;
 use super::metrics::Page;
 use super::share::Share;
 use super::shared::{Ended, GroupSlot, Shared, lock};
 use super::telling::Teller;
-use super::watching::{Bell, WatchStream};
+use super::watching::WatchStream;
 use crate::auth::AuthState;
 use crate::io::{BoxFuture, Mono, TaskKind};
 use crate::multiraft::RootState;
@@ -107,7 +108,7 @@ impl NodeHandle {
         let slot = shared.slot(GroupId::ROOT).expect("every member has group 1");
         NodeHandle { shared, slot, bell: None }
     }
-    /// One for a thread that runs `wake_streams`: its watch streams are woken together.
+    /// One for a thread that runs `attend`: its requests and watch streams are woken together.
     pub fn of_thread(&self) -> NodeHandle {
         NodeHandle { bell: Some(Arc::default()), ..self.clone() }
     }
@@ -184,15 +185,9 @@ impl NodeHandle {
     pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.peers()?.tunnels()
     }
-    /// Wakes the thread's watch streams, for as long as it runs.
-    pub async fn wake_streams(&self) {
-        let bell = self.bell.as_ref().expect("a handle of a thread");
-        let mut woken = Vec::new();
-        loop {
-            bell.filled().await;
-            bell.take(&mut woken);
-            woken.drain(..).for_each(|stream| stream.notify_one());
-        }
+    /// Wakes the thread's requests and watch streams, for as long as it runs.
+    pub async fn attend(&self) {
+        bell::attend(self.bell.as_ref().expect("a handle of a thread")).await;
     }
     pub fn limits(&self) -> RequestLimits {
         self.shared.limits
@@ -268,7 +263,7 @@ impl NodeHandle {
             ),
             None => None,
         };
-        let (token, answer) = shared.waiters.register();
+        let (token, answer) = shared.waiters.register(self.bell.clone());
         let mut asked = Asked { shared, token, answered: false };
         // Registered first, so that an end of the member in between is seen by one of the two.
         if shared.is_stopping() {
@@ -330,7 +325,7 @@ impl NodeHandle {
     pub fn propose_and_forget(&self, caller: Option<Caller>, command: Command) {
         let group = self.slot.group;
         // The answer finds that nobody listens.
-        let (token, _) = self.shared.waiters.register();
+        let (token, _) = self.shared.waiters.register(None);
         let action = match caller {
             Some(caller) => Action::ProposeAs { group, token, caller, command },
             None => Action::Propose { group, token, command },

@@ -19,6 +19,7 @@
 
 pub mod action;
 mod agreement;
+mod bell;
 pub mod boot;
 mod changes;
 pub mod compactor;

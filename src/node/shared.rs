@@ -4,6 +4,7 @@
 //! and read by many; every lock is held for a few instructions. Nothing here decides anything.
 
 use super::action::{Action, Answer, Token};
+use super::bell::{AnswerSender, Bell, Ring, Woken};
 use super::handle::RequestLimits;
 use super::lanes::Lanes;
 use super::mailbox::Mailbox;
@@ -113,11 +114,12 @@ impl GroupSlot {
 /// then rarely meet.
 const WAITER_SHARDS: usize = 16;
 
-type AnswerSender = oneshot::Sender<Result<Answer, ApiError>>;
+/// With the bell of its thread.
+type Waiter = (AnswerSender, Option<Arc<Bell>>);
 
 /// Requests that wait for an answer, by token.
 pub struct Waiters {
-    shards: [Mutex<Map<u64, AnswerSender>>; WAITER_SHARDS],
+    shards: [Mutex<Map<u64, Waiter>>; WAITER_SHARDS],
     next: AtomicU64,
     count: AtomicU64,
 }
@@ -133,22 +135,26 @@ impl Default for Waiters {
 }
 
 impl Waiters {
-    fn shard(&self, token: Token) -> &Mutex<Map<u64, AnswerSender>> {
+    fn shard(&self, token: Token) -> &Mutex<Map<u64, Waiter>> {
         &self.shards[token.0 as usize % WAITER_SHARDS]
     }
-    pub fn register(&self) -> (Token, oneshot::Receiver<Result<Answer, ApiError>>) {
+    pub fn register(
+        &self,
+        bell: Option<Arc<Bell>>,
+    ) -> (Token, oneshot::Receiver<Result<Answer, ApiError>>) {
         let token = Token(self.next.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = oneshot::channel();
-        lock(self.shard(token)).insert(token.0, sender);
+        lock(self.shard(token)).insert(token.0, (sender, bell));
         self.count.fetch_add(1, Ordering::Relaxed);
         (token, receiver)
     }
-    /// False when nobody waits (any more): answered already, or gone.
-    pub fn answer(&self, token: Token, answer: Result<Answer, ApiError>) -> bool {
-        let Some(sender) = self.remove(token) else { return false };
-        sender.send(answer).is_ok()
+    /// Unless nobody waits (any more): answered already, or gone.
+    pub fn answer(&self, token: Token, answer: Result<Answer, ApiError>, woken: &mut Woken) {
+        if let Some((sender, bell)) = self.remove(token) {
+            woken.add(bell.as_ref(), Ring::Answer(sender, answer));
+        }
     }
-    pub fn remove(&self, token: Token) -> Option<AnswerSender> {
+    pub fn remove(&self, token: Token) -> Option<Waiter> {
         let sender = lock(self.shard(token)).remove(&token.0);
         if sender.is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
@@ -162,7 +168,7 @@ impl Waiters {
     pub fn fail_all(&self, error: &ApiError) {
         for shard in &self.shards {
             let senders: Vec<AnswerSender> =
-                lock(shard).drain().map(|(_, sender)| sender).collect();
+                lock(shard).drain().map(|(_, (sender, _))| sender).collect();
             self.count.fetch_sub(senders.len() as u64, Ordering::Relaxed);
             for sender in senders {
                 let _ = sender.send(Err(error.clone()));
@@ -311,7 +317,8 @@ impl Shared {
         let mut shown = lock(&slot.view);
         // Under the lock: whoever has seen a view with users finds that they count.
         slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
-        *shown = view;
+        // Readers do not wait for the pages of the old one to be freed.
+        let _old = std::mem::replace(&mut *shown, view);
         drop(shown);
         slot.applied.store(applied.0, Ordering::Release);
     }

@@ -23,6 +23,7 @@
 mod tell;
 
 use super::action::{Action, StopReason};
+use super::bell::Woken;
 use super::core::Core;
 use super::effect::{Effect, publish};
 use super::engine::Engine;
@@ -40,11 +41,18 @@ use crate::multiraft::turn::SoftState;
 use crate::types::{GroupId, StorageError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Steps of the log's upkeep between two heartbeats; each is about a megabyte and a sync.
 const TIDY_STEPS_PER_TICK: usize = 4;
+/// A log that is so busy looks after itself with its batches, and soon has old segments to use again.
+const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
+/// The log's syncs wait for whatever the store has given the same disk. So a checkpoint that nobody waits for syncs
+/// short pieces, and after each leaves the disk alone for so many times as long as it took.
+const REST_BY_WORK: u32 = 3;
+/// After so long it goes on at full speed.
+const GENTLE_MAX: Duration = Duration::from_secs(5);
 /// How often the lane of the store looks for states that nobody fetches any more.
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
 /// How often watchers are looked at that need no event: progress, catching up.
@@ -89,6 +97,7 @@ pub fn start(shared: Arc<Shared>, member: Engine, streams: Arc<Streams>) -> Runn
         streams: streams.clone(),
         state: Arc::default(),
         store: Arc::default(),
+        is_save_urgent: Arc::default(),
     };
     let core = CoreTask { ways: ways.clone(), core, log };
     let state = StateTask { ways: ways.clone(), lane: state };
@@ -115,10 +124,18 @@ struct Ways {
     streams: Arc<Streams>,
     state: Arc<Mailbox<StateJob>>,
     store: Arc<Mailbox<StoreJob>>,
+    is_save_urgent: Arc<AtomicBool>,
 }
 
 impl Ways {
-    fn act(&self, effect: Effect) {
+    fn act_on_all(&self, effects: Vec<Effect>) {
+        let mut answered = Woken::default();
+        effects.into_iter().for_each(|effect| self.act(effect, &mut answered));
+        answered.wake();
+    }
+
+    /// Whoever is `answered` is woken by the caller, together with the others.
+    fn act(&self, effect: Effect, answered: &mut Woken) {
         let shared = &self.shared;
         match effect {
             Effect::Core(action) => shared.core.send(action),
@@ -132,13 +149,13 @@ impl Ways {
                 self.piece_sent(to, &message);
                 self.streams.send_bulk(to, message);
             }
-            Effect::Answer { token, answer } => drop(shared.waiters.answer(token, answer)),
+            Effect::Answer { token, answer } => shared.waiters.answer(token, answer, answered),
             Effect::Root(root) => {
                 self.streams.membership(&root);
                 shared.follow(root);
             }
             Effect::Refuse(peer, refusal) => self.streams.refuse(peer, refusal),
-            Effect::Publish(batch) => publish(batch).into_iter().for_each(|next| self.act(next)),
+            Effect::Publish(batch) => self.act_on_all(publish(batch)),
             Effect::View { group, applied, view } => shared.show(group, applied, view),
             Effect::Pressure(pressure) => *lock(&shared.pressure) = pressure,
             Effect::Tokens { group, applied: _, changes } => {
@@ -156,8 +173,9 @@ impl Ways {
                 }
             }
             Effect::Wake(group) => {
+                answered.wake();
                 if let Some(slot) = shared.slot(group) {
-                    let woken = lock(&slot.watches).ready();
+                    let mut woken = lock(&slot.watches).ready();
                     woken.wake();
                 }
             }
@@ -194,6 +212,7 @@ impl CoreTask {
         let tick = Duration::from_millis(self.core.config().tick_ms);
         let mut next_tick = clock.now();
         let mut inbox = Vec::new();
+        let mut appended = 0;
         // The log has told the core something that it has yet to act on.
         let mut is_busy = false;
         while !shared.is_stopping() {
@@ -223,19 +242,22 @@ impl CoreTask {
                 self.core.handle(action);
             }
             is_busy = false;
+            let mut answered = Woken::default();
             for effect in self.core.end_turn() {
                 match effect {
                     Effect::Log(job) => self.log.add(job),
                     Effect::Roles { roles, stepped } => self.show_roles(&roles, &stepped),
                     effect => {
                         if let Effect::Stop(_) = &effect {
+                            answered.wake();
                             self.write_log()?;
                         }
-                        self.ways.act(effect);
+                        self.ways.act(effect, &mut answered);
                     }
                 }
                 is_busy = true;
             }
+            answered.wake();
             self.write_log()?;
             shared.turns.fetch_add(1, Ordering::Relaxed);
             if is_tick {
@@ -243,7 +265,8 @@ impl CoreTask {
                     .metrics
                     .awake_groups
                     .store(self.core.awake_groups() as u64, Ordering::Relaxed);
-                self.tidy_log()?;
+                let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
+                self.tidy_log(appended - before)?;
             }
         }
         Ok(())
@@ -274,12 +297,17 @@ impl CoreTask {
     }
 
     /// The log's upkeep, a few steps of it while nothing else waits. Without a leader nobody writes, and
-    /// an election should not wait for it.
-    fn tidy_log(&mut self) -> Result<(), StorageError> {
+    /// an election should not wait for it. `bytes` were appended since the last time.
+    fn tidy_log(&mut self, bytes: u64) -> Result<(), StorageError> {
         if self.core.soft(GroupId::ROOT).is_some_and(|soft| soft.leader.is_none()) {
             return Ok(());
         }
-        for _ in 0..TIDY_STEPS_PER_TICK {
+        let steps = match bytes {
+            0 => TIDY_STEPS_PER_TICK,
+            1..BUSY_BYTES_PER_TICK => 1,
+            _ => 0,
+        };
+        for _ in 0..steps {
             if !self.log.needs_upkeep() || !self.ways.shared.core.is_empty() {
                 break;
             }
@@ -350,12 +378,12 @@ impl StateTask {
                     self.lane.applier.want_prev_kv(group, wanted);
                 }
             }
-            for effect in self.lane.step(now_ms)? {
-                if let Effect::Publish(batch) = &effect {
-                    shared.metrics.applied(batch, clock.now() - began);
-                }
-                self.ways.act(effect);
+            let effects = self.lane.step(now_ms)?;
+            if let Some(Effect::Publish(batch)) = effects.last() {
+                shared.metrics.applied(batch, clock.now() - began);
             }
+            self.ways.is_save_urgent.store(self.lane.is_save_urgent(), Ordering::Relaxed);
+            self.ways.act_on_all(effects);
             if let Some(job) = self.lane.newest()
                 && shared.telling.applied(job, clock.now() - began)
             {
@@ -384,6 +412,8 @@ impl StoreTask {
     async fn turns(&mut self) -> Result<(), StorageError> {
         let clock = self.ways.shared.io.clock.clone();
         let mut inbox = Vec::new();
+        // Of the checkpoint: when it began, and what its present piece has taken.
+        let (mut began, mut piece) = (None, Duration::ZERO);
         while !self.lane.is_over() {
             if self.ways.store.is_empty() && self.lane.next().is_none() {
                 biased_select! {
@@ -397,8 +427,26 @@ impl StoreTask {
             if let Some(StoreStep::Job(StoreJob::Install(step))) = self.lane.next() {
                 self.ways.installs(step);
             }
-            for effect in self.lane.step()? {
-                self.ways.act(effect);
+            if !matches!(self.lane.next(), Some(StoreStep::Checkpoint)) {
+                self.ways.act_on_all(self.lane.step()?);
+                continue;
+            }
+            let now = clock.now();
+            let is_late = now - *began.get_or_insert(now) >= GENTLE_MAX;
+            let is_gentle = !is_late && !self.ways.is_save_urgent.load(Ordering::Relaxed);
+            let ends_piece = self.lane.set_gentle(is_gentle);
+            self.ways.act_on_all(self.lane.step()?);
+            piece += clock.now() - now;
+            began = began.filter(|_| self.lane.is_saving());
+            if ends_piece || began.is_none() {
+                let took = std::mem::take(&mut piece);
+                self.ways.shared.metrics.backend_commit.observe(took);
+                if ends_piece && is_gentle && self.lane.waiting() == 0 {
+                    biased_select! {
+                        () = self.ways.store.filled() => {},
+                        () = clock.sleep_until(clock.now() + (took * REST_BY_WORK).min(STORE_UPKEEP)) => {},
+                    }
+                }
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use super::shared::{Ended, Observer, Shared};
 use super::shell::{self, Running};
 use super::streams::Streams;
 use super::telling::Expected;
-use crate::io::{Clock, Io, until};
+use crate::io::{BoxFutureRef, Clock, Io, until};
 use crate::transport::{LocalIdentity, StartError};
 use crate::types::version::QUORATE_VERSION;
 use std::sync::Arc;
@@ -50,7 +50,16 @@ pub enum OpenError {
 }
 
 /// Opens the data directory, listens for peers and starts the member's tasks.
-pub async fn open(
+pub fn open(
+    io: &Io,
+    boot_config: BootConfig,
+    config: StartConfig,
+) -> BoxFutureRef<'_, Result<Running, OpenError>> {
+    // Or all the tasks that it starts would be compiled with the caller, which may not be optimised.
+    Box::pin(opening(io, boot_config, config))
+}
+
+async fn opening(
     io: &Io,
     boot_config: BootConfig,
     config: StartConfig,

@@ -3,9 +3,9 @@
 //! The hub decides everything; this file only takes the lock, wakes streams that have something
 //! to send, and cleans up when a client goes. A stream that is not read costs its bounded buffer.
 
+use super::bell::{Bell, Ring, Woken};
 use super::effect::Events;
 use super::handle::NodeHandle;
-use super::mailbox::Mailbox;
 use super::shared::{GroupSlot, Shared, lock};
 use crate::mvcc::watch::{CreateRequest, Hub, HubCounts, StreamId, WatchOut};
 use crate::mvcc::{KeyspaceView, ReadError};
@@ -22,40 +22,6 @@ const TAKE_BYTES: usize = 1 << 20;
 const CATCH_UP_RECORDS: usize = 1_000;
 /// Watchers that are closed at a time.
 const CLOSE_WATCHERS: usize = 1_000;
-
-/// Where one serving thread hears which of its streams have something to send; it wakes them itself
-/// (`NodeHandle::wake_streams`). To wake one from another thread costs as much as all that it then does,
-/// and what the streams of one connection say in one turn leaves in one write.
-pub type Bell = Mailbox<Arc<Notify>>;
-
-/// Streams to be woken, by thread; those that no thread wakes itself come without a bell.
-#[derive(Default)]
-#[must_use]
-pub struct Woken(Vec<(Option<Arc<Bell>>, Streams)>);
-
-type Streams = Vec<Arc<Notify>>;
-
-impl Woken {
-    fn add(&mut self, (bell, stream): &(Option<Arc<Bell>>, Arc<Notify>)) {
-        let of_bell = self.0.iter_mut().find(|(other, _)| match (other, bell) {
-            (Some(other), Some(bell)) => Arc::ptr_eq(other, bell),
-            (other, bell) => other.is_none() && bell.is_none(),
-        });
-        match of_bell {
-            Some((_, streams)) => streams.push(stream.clone()),
-            None => self.0.push((bell.clone(), vec![stream.clone()])),
-        }
-    }
-
-    pub fn wake(self) {
-        for (bell, streams) in self.0 {
-            match bell {
-                Some(bell) => bell.send_all(streams),
-                None => streams.iter().for_each(|stream| stream.notify_one()),
-            }
-        }
-    }
-}
 
 /// The hub of a group and who is to be woken for which stream.
 pub struct WatchRoom {
@@ -152,7 +118,9 @@ impl WatchRoom {
     pub fn ready(&mut self) -> Woken {
         let mut woken = Woken::default();
         let ready = self.hub.take_ready();
-        ready.iter().filter_map(|stream| self.wakers.get(stream)).for_each(|one| woken.add(one));
+        for (bell, stream) in ready.iter().filter_map(|stream| self.wakers.get(stream)) {
+            woken.add(bell.as_ref(), Ring::Stream(stream.clone()));
+        }
         woken
     }
 

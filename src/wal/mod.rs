@@ -12,7 +12,7 @@
 //! The log is a chain of segments, `<sequence>.wal`, numbered without a gap. A segment is a file
 //! of fixed size (`WalOptions::segment_bytes`), filled with zeros or with the remains of an
 //! earlier life before it is used, so that appending changes no metadata and a sync costs one
-//! journal write less. A batch never spans segments: one that is larger than a segment gets a
+//! journal write less (a log that grows faster than that only reserves the room). A batch never spans segments: one that is larger than a segment gets a
 //! segment of its own size. `spare-<n>.tmp` are segments ready for use, `preparing.tmp` is one
 //! being filled.
 //!

@@ -116,26 +116,28 @@ impl Spares {
         Ok(())
     }
 
-    /// A file of `length` bytes under a temporary name.
+    /// A file of `length` bytes under a temporary name, as far prepared as any is: a batch waits for it, and zeros
+    /// only make later syncs a little faster.
     pub fn take(
         &mut self,
         disk: &dyn Disk,
         length: u64,
     ) -> Result<(PathBuf, Arc<dyn File>), StorageError> {
         self.recycle(disk)?;
-        if length == self.options.segment_bytes {
-            if self.ready.is_empty() {
-                while self.prepare(disk)? {}
-            }
-            return self.unused(disk, length);
+        let is_best = length == self.options.segment_bytes && self.ready.is_empty();
+        match self.preparing.take_if(|_| is_best) {
+            Some((file, _)) => Ok((self.dir.join(PREPARING), file)),
+            None => self.unused(disk, length),
         }
-        let (path, file) = self.create(disk, length)?;
-        let mut filled = 0;
-        while filled < length {
-            filled += fill(&*file, filled, length)?;
+    }
+
+    /// A whole spare at once, while nobody waits.
+    pub fn prepare_first(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
+        self.recycle(disk)?;
+        while self.ready.is_empty() {
+            self.prepare(disk)?;
         }
-        file.sync_data()?;
-        Ok((path, file))
+        Ok(())
     }
 
     /// A file of `length` bytes under a temporary name, with anything in it. Segments that the log
@@ -216,8 +218,8 @@ pub(super) fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, Sto
 impl Wal {
     /// One bounded step of upkeep, for when there is nothing to write: gives back what the log
     /// does not need, copies live entries out of old segments, fills the next segment with zeros.
-    /// Returns whether it did anything; call it again then. Skipping it costs nothing but time at
-    /// the next rotation.
+    /// Returns whether it did anything; call it again then. Skipping it costs nothing but a little
+    /// time with each sync.
     ///
     /// A full disk is reported but does not poison the log: what exists is not touched, and the
     /// current segment has its space.

@@ -41,6 +41,7 @@ pub(super) fn create(
         return Err(StorageError::corrupt(dir.join(name), 0, "a directory without a log", found));
     }
     let mut spares = Spares::found(&*disk, dir, &names, options)?;
+    spares.prepare_first(&*disk)?;
     let header = Header {
         identity,
         sequence: 1,

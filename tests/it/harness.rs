@@ -494,3 +494,7 @@ impl Etcdctl {
         ran.stdout
     }
 }
+
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("cli/ lies in it")
+}

@@ -2,7 +2,7 @@
 //! only the edges may touch. A failure names the file, the line, the rule and its reason.
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// One source file of the library, comments and texts blanked out.
 struct Source {
@@ -30,7 +30,11 @@ impl Source {
 }
 
 fn sources() -> Vec<Source> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    sources_in("src")
+}
+
+fn sources_in(folder_name: &str) -> Vec<Source> {
+    let root = crate::harness::repository().join(folder_name);
     let mut found = Vec::new();
     let mut folders = vec![root.clone()];
     while let Some(folder) = folders.pop() {
@@ -42,7 +46,7 @@ fn sources() -> Vec<Source> {
                 let text = std::fs::read_to_string(&path).expect("a source file is text");
                 let below = path.strip_prefix(&root).expect("below src");
                 let path = below.to_string_lossy().replace('\\', "/");
-                if path != "lib.rs" && !path.starts_with("bin/") {
+                if path != "lib.rs" || folder_name != "src" {
                     found.push(Source { path, code: blank_out(&text) });
                 }
             }
@@ -95,7 +99,7 @@ fn blank_out(text: &str) -> String {
 
 /// The rooms with their layers, from the comments (`// L2: ...`) and `mod` lines of lib.rs.
 fn layers() -> Vec<(String, u32)> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/lib.rs");
+    let path = crate::harness::repository().join("src/lib.rs");
     let text = std::fs::read_to_string(path).expect("lib.rs is readable");
     let mut rooms = Vec::new();
     let mut layer = None;
@@ -216,7 +220,7 @@ const OUTSIDE: &[Ban] = &[
     Ban { word: "std::fs", why: "files are reached through the Disk of io" },
     Ban { word: "std::net", why: "sockets are reached through the Net of io" },
     Ban { word: "std::thread", why: "threads are started through the Tasks of io" },
-    Ban { word: "std::process", why: "a process belongs to cli and bin" },
+    Ban { word: "std::process", why: "a process belongs to cli" },
     Ban { word: "std::env", why: "the environment belongs to cli" },
 ];
 const ASYNC: &[Ban] = &[
@@ -300,7 +304,7 @@ fn banned_in(room: &str) -> Vec<&'static [Ban]> {
         "backup" => vec![CLOCKS, CHANCE, OUTSIDE, ASYNC, TOKIO_EDGE],
         "transport" | "node" => vec![CLOCKS, CHANCE, OUTSIDE, TOKIO_EDGE, WIRE],
         "api" => vec![CLOCKS, CHANCE, OUTSIDE, TOKIO_EDGE],
-        // The command line is the outermost edge.
+        // `tls` is an edge as a whole.
         _ => vec![],
     }
 }
@@ -339,6 +343,32 @@ fn only_the_edges_touch_the_outside() {
     );
 }
 
+/// The compiler takes all that a library shows for used.
+#[test]
+fn the_program_calls_every_function_that_the_library_shows() {
+    let mut all = sources();
+    all.extend(sources_in("cli/src"));
+    let is_for_tests =
+        |path: &str| ["mem_disk", "harness", "arbitrary"].iter().any(|it| path.contains(it));
+    all.retain(|source| !source.is_test() && !is_for_tests(&source.path));
+    let is_gap = |c: char| !c.is_alphanumeric() && c != '_';
+    let mut uses = std::collections::BTreeMap::<&str, usize>::new();
+    for word in all.iter().flat_map(Source::program).flat_map(|(_, code)| code.split(is_gap)) {
+        *uses.entry(word).or_default() += 1;
+    }
+    let mut broken = Vec::new();
+    for source in &all {
+        for ((_, before), (line, code)) in source.program().zip(source.program().skip(1)) {
+            let name =
+                code.trim().strip_prefix("pub fn ").and_then(|rest| rest.split(is_gap).next());
+            if let Some(name) = name.filter(|name| uses[name] == 1 && !before.contains("#[cfg(")) {
+                broken.push(format!("{}:{line}: {name}", source.path));
+            }
+        }
+    }
+    report(&broken, "Take it away, or give it to the feature `inside`:");
+}
+
 #[test]
 fn the_rules_bite() {
     let code = blank_out(
@@ -361,7 +391,7 @@ fn the_rules_bite() {
     assert_eq!(named, ["btree", "raft", "wal", "node"]);
     let rooms = layers();
     let layer = |name: &str| rooms.iter().find(|(room, _)| room == name).map(|(_, l)| *l);
-    assert_eq!((layer("types"), layer("raft"), layer("cli")), (Some(0), Some(2), Some(10)));
+    assert_eq!((layer("types"), layer("raft"), layer("api")), (Some(0), Some(2), Some(9)));
     assert_eq!(layer("wal"), layer("btree"));
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 const PAGE: usize = 4096;
 
 fn corpus() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/store_open")
+    crate::harness::repository().join("fuzz/corpus/store_open")
 }
 
 /// The file of a store after these rounds of changes, a checkpoint after each.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 type Files = Vec<(String, Vec<u8>)>;
 
 fn corpus() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/wal_recover")
+    crate::harness::repository().join("fuzz/corpus/wal_recover")
 }
 
 /// The names of the inputs made here, each with whether it is a log.

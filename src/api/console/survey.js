@@ -6,7 +6,7 @@ const EVERY_MS = 2_000;
 const KEPT = 150;
 // Samples that a share of syncs is taken over: a minute.
 const MINUTE = 30;
-// As in src/cli/ctl/diagnose.rs.
+// As in cli/src/ctl/diagnose.rs.
 const LAG_MAX = 5_000;
 const SYNC_MAX_MS = 50;
 

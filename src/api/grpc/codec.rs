@@ -1,6 +1,6 @@
 //! One codec for every unary call: what arrives stays bytes, what leaves is any message.
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -13,12 +13,15 @@ const YIELD_BYTES: usize = 32 << 10;
 pub type Outgoing = Box<dyn AnyMessage>;
 
 pub trait AnyMessage: Send + Sync {
-    fn write(&self, out: &mut EncodeBuf<'_>);
+    fn length(&self) -> usize;
+    fn write(&self, out: &mut BytesMut);
 }
 
 impl<M: Message> AnyMessage for M {
-    fn write(&self, out: &mut EncodeBuf<'_>) {
-        out.reserve(self.encoded_len());
+    fn length(&self) -> usize {
+        self.encoded_len()
+    }
+    fn write(&self, out: &mut BytesMut) {
         self.encode_raw(out);
     }
 }
@@ -53,7 +56,9 @@ impl Encoder for AnyCodec {
     type Error = Status;
 
     fn encode(&mut self, message: Outgoing, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.as_ref().write(out);
+        let mut bytes = BytesMut::with_capacity(message.length());
+        message.write(&mut bytes);
+        out.put_slice(&bytes);
         Ok(())
     }
     fn buffer_settings(&self) -> BufferSettings {

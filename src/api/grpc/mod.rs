@@ -6,6 +6,7 @@
 
 pub mod client;
 mod codec;
+mod plain;
 pub mod server;
 
 /// What `proto/generate` writes for each service. Of a stream both ways, `as` names what the server sends.

@@ -1,6 +1,7 @@
 //! A call's way from HTTP to the method of a service, and back.
 
 use super::codec::{self, AnyCodec, Outgoing};
+use super::plain;
 use bytes::Bytes;
 use prost::Message;
 use std::pin::Pin;
@@ -25,7 +26,22 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    pub fn unary<'a>(self, method: Method<'a, Bytes, Outgoing>) -> Answering<'a> {
+    pub fn unary<'a>(mut self, method: Method<'a, Bytes, Outgoing>) -> Answering<'a> {
+        if self.request.headers().contains_key("grpc-encoding") {
+            return self.any_unary(method);
+        }
+        Box::pin(async move {
+            match plain::message(self.request.body_mut(), self.message_bytes_max).await {
+                Some(message) => {
+                    let outcome = method(Request::from_http(self.request.map(|_| message))).await;
+                    outcome.and_then(plain::respond).unwrap_or_else(Status::into_http)
+                }
+                None => self.any_unary(method).await,
+            }
+        })
+    }
+
+    fn any_unary<'a>(self, method: Method<'a, Bytes, Outgoing>) -> Answering<'a> {
         let mut grpc = self.grpc(AnyCodec);
         Box::pin(async move { grpc.unary(Called(method), self.request).await })
     }

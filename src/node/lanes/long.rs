@@ -18,13 +18,13 @@
 //!
 //! It knows nothing of what is read, or how answers are written.
 
-use crate::io::{Mono, biased_select, until};
+use crate::io::{Mono, biased_select, until, yield_now};
 use crate::node::handle::NodeHandle;
 use crate::node::shared::{Shared, lock};
 use crate::types::ApiError;
 use crate::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
 use std::collections::VecDeque;
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -156,6 +156,7 @@ pub async fn run(shared: Arc<Shared>) {
         if !job() {
             lock(&lanes.queue).jobs.push_back(job);
         }
+        // In a simulated world everything runs on this thread.
         yield_now().await;
     }
     let jobs = {
@@ -165,19 +166,6 @@ pub async fn run(shared: Arc<Shared>) {
     };
     // Whoever waits for them hears that the member stops.
     drop(jobs);
-}
-
-/// Lets whatever else runs on this thread have its turn: in a simulated world that is everything.
-async fn yield_now() {
-    let mut yielded = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 /// A place among the long reads, until it is dropped.

@@ -150,6 +150,11 @@ impl StateLane {
         self.newest.as_ref()
     }
 
+    /// Whether anybody waits for the end of a checkpoint, or soon will.
+    pub fn is_save_urgent(&self) -> bool {
+        self.is_stopping || self.applier.is_checkpoint_urgent()
+    }
+
     /// When it has something to do even if nothing comes.
     pub fn idle_at_ms(&self) -> u64 {
         self.busy_ms + self.bounds.idle_ms
@@ -275,8 +280,7 @@ impl StateLane {
             },
             StateJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
-                let began_ms = self.save_began_ms.unwrap_or(now_ms);
-                effects.push(Effect::Tell(Told::Saved { took_ms: now_ms - began_ms }));
+                effects.push(Effect::Tell(Told::Saved));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
                 groups.into_iter().for_each(|group| self.show(group, effects));
                 for (group, meta) in outcome.durable {

@@ -70,17 +70,20 @@ impl StoreLane {
     pub fn is_over(&self) -> bool {
         self.is_over
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn waiting(&self) -> usize {
         self.jobs.len()
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_saving(&self) -> bool {
         self.checkpoint.is_some()
     }
     #[cfg(any(test, feature = "inside"))]
     pub fn is_installing(&self) -> bool {
         self.jobs.iter().any(|job| matches!(job, StoreJob::Install(_)))
+    }
+
+    /// See `CheckpointJob::set_gentle`.
+    pub fn set_gentle(&mut self, is_gentle: bool) -> bool {
+        self.checkpoint.as_mut().is_some_and(|job| job.set_gentle(is_gentle))
     }
 
     pub fn next(&self) -> Option<StoreStep<'_>> {

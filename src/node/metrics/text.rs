@@ -110,7 +110,7 @@ impl Metrics {
         histogram(
             page,
             "etcd_disk_backend_commit_duration_seconds",
-            "The latency distributions of store checkpoints.",
+            "The latency distributions of the pieces of store checkpoints.",
             &self.backend_commit,
         );
         histogram(

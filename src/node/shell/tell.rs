@@ -27,9 +27,7 @@ impl Ways {
                 telling.snapshot_offered(group, to, &meta);
             }
             Told::Installed { group, meta } => telling.snapshot_applied(group, &meta),
-            Told::Saved { took_ms } => {
-                metrics.backend_commit.observe(Duration::from_millis(took_ms));
-            }
+            Told::Saved => tracing::debug!("a checkpoint is durable"),
             Told::Compacted(done) => {
                 metrics.versions_compacted.fetch_add(done.removed, Ordering::Relaxed);
                 let now_seconds = self.shared.io.clock.wall_ms() / 1000;

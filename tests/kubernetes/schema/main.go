@@ -1,6 +1,6 @@
 // What `quorate ctl get --as` knows of Kubernetes' objects, made from Kubernetes' own types:
 //
-//	cd tests/kubernetes/schema && go run . ../../../src/cli/ctl/kubernetes
+//	cd tests/kubernetes/schema && go run . ../../../cli/src/ctl/kubernetes
 //
 // schema.json.gz has every kind that an API server keeps as protobuf, and the fields of every type that
 // they are made of; vectors.json has some objects as they are kept, and as the API server shows them.

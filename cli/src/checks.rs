@@ -1,0 +1,138 @@
+//! Reads typed flags as what they are meant to be, and collects what is wrong with them: an
+//! operator hears of all mistakes at once. A value that is wrong is replaced by the default, so
+//! that the rest can still be looked at.
+
+use super::duration::{millis, nanos};
+use super::flags::{Typed, truth};
+use quorate::types::url::Url;
+use std::fmt;
+use std::path::PathBuf;
+
+pub(super) struct Checks<'a> {
+    pub typed: &'a Typed,
+    pub problems: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+impl Checks<'_> {
+    pub fn wrong(&mut self, text: impl Into<String>) {
+        self.problems.push(text.into());
+    }
+
+    /// The value, or the fallback and one more problem.
+    pub fn take<T>(&mut self, outcome: Result<T, impl ToString>, fallback: T) -> T {
+        outcome.unwrap_or_else(|error| {
+            self.wrong(error.to_string());
+            fallback
+        })
+    }
+
+    pub fn text(&self, name: &str) -> String {
+        self.typed.value(name).to_string()
+    }
+    pub fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.typed.value(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
+    }
+    /// What stands between commas.
+    pub fn list(&self, name: &str) -> Vec<String> {
+        let parts = self.typed.value(name).split(',').map(str::trim);
+        parts.filter(|part| !part.is_empty()).map(str::to_string).collect()
+    }
+
+    pub fn number<T>(&mut self, name: &str, least: T) -> T
+    where
+        T: std::str::FromStr + PartialOrd + fmt::Display,
+    {
+        let text = self.typed.value(name);
+        match text.parse::<T>() {
+            Ok(value) if value >= least => return value,
+            Ok(_) => {
+                self.wrong(format!("--{name}={text} is too small: it must be at least {least}"));
+            }
+            Err(_) => self.wrong(format!("--{name}={text} is not a number that fits")),
+        }
+        let default = Typed::default().value(name).parse::<T>();
+        default.unwrap_or_else(|_| panic!("--{name} has no number as its default"))
+    }
+
+    pub fn switch(&mut self, name: &str) -> bool {
+        let text = self.typed.value(name);
+        truth(text).unwrap_or_else(|| {
+            self.wrong(format!("--{name}={text} is no switch: say true or false"));
+            false
+        })
+    }
+
+    /// What one of two words stands for; the first one where it is neither.
+    pub fn choice<T>(&mut self, name: &str, [first, second]: [(&str, T); 2]) -> T {
+        let text = self.typed.value(name);
+        if text == second.0 {
+            return second.1;
+        }
+        if text != first.0 {
+            self.wrong(format!("--{name}={text} is unknown: say {} or {}", first.0, second.0));
+        }
+        first.1
+    }
+
+    /// Milliseconds, rounded up.
+    pub fn time(&mut self, name: &str) -> u64 {
+        let text = self.typed.value(name);
+        millis(text).unwrap_or_else(|| {
+            self.wrong(format!("--{name}={text} is no time: say 5s, 10m or 500ms"));
+            millis(Typed::default().value(name)).unwrap_or_default()
+        })
+    }
+    pub fn time_of_at_least(&mut self, name: &str, least: &str) -> u64 {
+        let text = self.typed.value(name);
+        if nanos(text).is_some_and(|time| Some(time) < nanos(least)) {
+            self.wrong(format!("--{name}={text} is too small: it must be at least {least}"));
+        }
+        self.time(name)
+    }
+
+    /// Sorted, each once. Empty is none.
+    pub fn urls(&mut self, flag: &str) -> Vec<Url> {
+        let mut list = Vec::new();
+        for part in self.typed.value(flag).split(',').filter(|part| !part.is_empty()) {
+            match Url::parse(part) {
+                Ok(url) => list.push(url),
+                Err(why) => self.wrong(format!("--{flag}: {why}")),
+            }
+        }
+        list.sort();
+        list.dedup();
+        list
+    }
+
+    /// URLs whose addresses are this machine's.
+    pub fn listen_urls(&mut self, flag: &str) -> Vec<Url> {
+        let list = self.urls(flag);
+        for url in list.iter().filter(|url| !url.scheme().is_unix()) {
+            let is_address = url.host().parse::<std::net::IpAddr>().is_ok();
+            if !is_address && url.host() != "localhost" {
+                self.wrong(format!(
+                    "--{flag}: expected IP in URL for binding ({url}): a listener needs an \
+                     address of this machine, 0.0.0.0 for all of them"
+                ));
+            }
+        }
+        list
+    }
+
+    /// URLs that others can dial; at least one.
+    pub fn advertised_urls(&mut self, flag: &str) -> Vec<Url> {
+        let list = self.urls(flag);
+        if list.is_empty() && self.problems.is_empty() {
+            self.wrong(format!("--{flag} is empty: name a URL that others can dial"));
+        }
+        for url in &list {
+            if url.host().is_empty() && !url.scheme().is_unix() {
+                self.wrong(format!("--{flag}: {url} has no host: name one that others can dial"));
+            } else if url.is_unspecified() {
+                self.warnings.push(format!("--{flag}: no other machine can dial {url}"));
+            }
+        }
+        list
+    }
+}

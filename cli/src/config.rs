@@ -1,0 +1,693 @@
+//! What the flags mean, checked. Every problem is one line that says what to do about it.
+
+use super::auth_token::TokenOptions;
+use super::checks::Checks;
+use super::discovery::Discovery;
+use super::flags::{Typed, truth};
+use super::logging::{self, Format, LogOptions, Output};
+use super::names::Names;
+use super::rotate::Rotation;
+use super::security;
+use quorate::api::naming;
+use quorate::api::traces::TraceOptions;
+use quorate::node::compactor::Retention;
+use quorate::tls::TlsOptions;
+use quorate::types::keyspace::is_keyspace_name;
+use quorate::types::limits::QUOTA_BYTES_DEFAULT;
+use quorate::types::url::Url;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+/// etcd's bound: beyond it a dead leader goes unnoticed for too long.
+const ELECTION_MS_MAX: u64 = 50_000;
+/// etcd warns above this: large requests hold up everybody behind them.
+const REQUEST_BYTES_RECOMMENDED_MAX: usize = 10 << 20;
+/// etcd warns above this: restart and catch-up of a member grow with the store.
+const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 8 << 30;
+/// etcd's least: more often would be nothing but noise.
+const PROGRESS_INTERVAL_MIN: &str = "100ms";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterState {
+    New,
+    Existing,
+}
+
+/// One of the members that begin a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialMember {
+    pub name: String,
+    /// Sorted; never empty.
+    pub peer_urls: Vec<Url>,
+}
+
+/// How connections without traffic are looked after.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Keepalive {
+    /// How often a silent client is pinged; 0 is never.
+    pub interval_ms: u64,
+    /// How long its answer may take.
+    pub timeout_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Config {
+    pub name: String,
+    pub data_dir: PathBuf,
+    /// Where the log is, if not below `data_dir`.
+    pub wal_dir: Option<PathBuf>,
+    pub listen_peer_urls: Vec<Url>,
+    pub listen_client_urls: Vec<Url>,
+    /// HTTP and JSON are served here and no more at `listen_client_urls`; empty: they are there.
+    pub listen_client_http_urls: Vec<Url>,
+    /// Further places for metrics and health alone.
+    pub listen_metrics_urls: Vec<Url>,
+    /// Sorted.
+    pub advertise_peer_urls: Vec<Url>,
+    pub advertise_client_urls: Vec<Url>,
+    /// By name. Counts only while there is no data directory: call `check_bootstrap` then.
+    pub initial_cluster: Vec<InitialMember>,
+    /// How to find them where `initial_cluster` names this member alone.
+    pub discovery: Option<Discovery>,
+    pub cluster_token: String,
+    pub cluster_state: ClusterState,
+    pub force_new_cluster: bool,
+
+    pub client_tls: TlsOptions,
+    pub peer_tls: TlsOptions,
+
+    pub heartbeat_ms: u64,
+    pub election_ms: u64,
+    pub pre_vote: bool,
+    pub snapshot_count: u64,
+    /// Log entries kept below what is applied, for members that lag.
+    pub catchup_entries: u64,
+    pub learners_max: usize,
+    pub lost_ms: u64,
+    pub strict_reconfig: bool,
+
+    /// Bytes; `None` is no quota.
+    pub quota_bytes: Option<u64>,
+    pub cache_bytes: usize,
+    pub auto_compaction: Option<Retention>,
+    /// Free space in the store that is given back at the start; 0 is none.
+    pub defrag_threshold_bytes: u64,
+    pub unsafe_no_fsync: bool,
+    pub memory_lock: bool,
+    pub initial_corrupt_check: bool,
+
+    pub request_bytes_max: usize,
+    pub txn_ops_max: usize,
+    /// Of one connection.
+    pub concurrent_streams_max: u32,
+    pub keepalive: Keepalive,
+    pub reuse_port: bool,
+    pub reuse_address: bool,
+    /// Whether JSON is served.
+    pub grpc_gateway: bool,
+    pub console: bool,
+    /// Origins whose pages may ask; `*` is all.
+    pub cors: Vec<String>,
+    /// Host names that plain HTTP may use; `*` is all.
+    pub host_whitelist: Vec<String>,
+    /// Below which host names begin with a keyspace's.
+    pub keyspace_domain: Option<String>,
+    /// Ports that are one keyspace's alone.
+    pub listen_keyspace_urls: Vec<(String, Url)>,
+    pub auth_token: TokenOptions,
+    pub auth_token_ttl_ms: u64,
+    pub bcrypt_cost: u32,
+    pub progress_interval_ms: u64,
+    pub lease_checkpoints: bool,
+    /// Threads that serve clients, at least one.
+    pub client_threads: usize,
+
+    pub log: LogOptions,
+    /// Applying, and answering, for longer is worth a warning.
+    pub warning_apply_ms: u64,
+    pub warning_request_ms: u64,
+    pub metrics_extensive: bool,
+    pub traces: Option<TraceOptions>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ConfigError(String);
+
+impl ConfigError {
+    pub fn new(text: String) -> ConfigError {
+        ConfigError(text)
+    }
+}
+
+fn wrong<T>(text: impl Into<String>) -> Result<T, ConfigError> {
+    Err(ConfigError(text.into()))
+}
+
+impl Config {
+    /// The error has a line for each thing that is wrong.
+    pub fn new(typed: &Typed, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
+        let mut checks = Checks { typed, problems: Vec::new(), warnings: Vec::new() };
+        let config = Config::read(&mut checks);
+        warnings.append(&mut checks.warnings);
+        match checks.problems.is_empty() {
+            true => Ok(config),
+            false => wrong(checks.problems.join("\n")),
+        }
+    }
+
+    fn read(flags: &mut Checks<'_>) -> Config {
+        let name = flags.text("name");
+        if name.is_empty() || name.contains(['=', ',']) {
+            flags.wrong("--name must not be empty and must not contain '=' or ','");
+        }
+        let listen_peer_urls = flags.listen_urls("listen-peer-urls");
+        let listen_client_urls = flags.listen_urls("listen-client-urls");
+        let listen_client_http_urls = flags.listen_urls("listen-client-http-urls");
+        let listen_metrics_urls = flags.listen_urls("listen-metrics-urls");
+        let advertise_peer_urls = flags.advertised_urls("initial-advertise-peer-urls");
+        let advertise_client_urls = flags.advertised_urls("advertise-client-urls");
+        let given = |name| flags.typed.given(name).is_some();
+        if given("listen-client-urls") && !given("advertise-client-urls") {
+            flags.wrong(
+                "--advertise-client-urls is required when --listen-client-urls is set explicitly: \
+                 name the URLs that clients can reach",
+            );
+        }
+        let client_tls = security::of_clients(flags);
+        let peer_tls = security::of_peers(flags);
+        security::check_urls(
+            flags,
+            (&client_tls, &[&listen_client_urls[..], &listen_client_http_urls].concat()),
+            &listen_metrics_urls,
+            (&peer_tls, &listen_peer_urls),
+        );
+        let itself = InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
+        let discovery = Discovery::read(flags);
+        let initial_cluster = match flags.typed.given("initial-cluster") {
+            Some(text) => flags.take(parse_cluster(text), vec![itself]),
+            None => vec![itself],
+        };
+
+        let heartbeat_ms: u64 = flags.number("heartbeat-interval", 1);
+        let election_ms: u64 = flags.number("election-timeout", 1);
+        if election_ms < heartbeat_ms.saturating_mul(5) {
+            flags.wrong(format!(
+                "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+                 --heartbeat-interval[{heartbeat_ms}ms]"
+            ));
+        }
+        if election_ms > ELECTION_MS_MAX {
+            flags.wrong(format!(
+                "--election-timeout[{election_ms}ms] is too long, and should be set less than \
+                 {ELECTION_MS_MAX}ms"
+            ));
+        }
+
+        let request_bytes_max = flags.number("max-request-bytes", 1);
+        if request_bytes_max > REQUEST_BYTES_RECOMMENDED_MAX {
+            flags.warnings.push(format!(
+                "--max-request-bytes={request_bytes_max} exceeds the recommended \
+                 {REQUEST_BYTES_RECOMMENDED_MAX}"
+            ));
+        }
+        let quota_bytes = match flags.number("quota-backend-bytes", i64::MIN) {
+            0 => Some(QUOTA_BYTES_DEFAULT),
+            bytes => u64::try_from(bytes).ok(),
+        };
+        if quota_bytes.is_some_and(|bytes| bytes > QUOTA_BYTES_RECOMMENDED_MAX) {
+            flags.warnings.push(format!(
+                "--quota-backend-bytes exceeds the recommended {QUOTA_BYTES_RECOMMENDED_MAX}"
+            ));
+        }
+        let gates = gates(flags);
+        let on = |name: &str| gates.contains(name);
+        // Members are compared all the time: what asks for it now and then has it.
+        flags.time("corrupt-check-time");
+        flags.time_of_at_least("compact-hash-check-time", "1ns");
+        flags.time("grpc-keepalive-min-time");
+        Config {
+            data_dir: flags
+                .path("data-dir")
+                .unwrap_or_else(|| PathBuf::from(format!("{name}.quorate"))),
+            name,
+            wal_dir: flags.path("wal-dir"),
+            listen_peer_urls,
+            listen_client_urls,
+            listen_client_http_urls,
+            listen_metrics_urls,
+            advertise_peer_urls,
+            advertise_client_urls,
+            initial_cluster,
+            cluster_token: match &discovery {
+                Some(Discovery::Registry { token, .. }) => token.clone(),
+                _ => flags.text("initial-cluster-token"),
+            },
+            discovery,
+            cluster_state: flags.choice(
+                "initial-cluster-state",
+                [("new", ClusterState::New), ("existing", ClusterState::Existing)],
+            ),
+            force_new_cluster: flags.switch("force-new-cluster"),
+            client_tls,
+            peer_tls,
+            heartbeat_ms,
+            election_ms,
+            pre_vote: flags.switch("pre-vote"),
+            snapshot_count: flags.number("snapshot-count", 1),
+            catchup_entries: flags.number("snapshot-catchup-entries", 0),
+            learners_max: flags.number("max-learners", 1),
+            lost_ms: flags.time_of_at_least("keyspace-lost-after", "1s"),
+            strict_reconfig: flags.switch("strict-reconfig-check"),
+            quota_bytes,
+            cache_bytes: flags.number("cache-bytes", 1 << 20),
+            auto_compaction: auto_compaction(flags),
+            defrag_threshold_bytes: flags
+                .number("bootstrap-defrag-threshold-megabytes", 0u64)
+                .saturating_mul(1 << 20),
+            unsafe_no_fsync: flags.switch("unsafe-no-fsync"),
+            memory_lock: flags.switch("memory-mlock"),
+            initial_corrupt_check: on("InitialCorruptCheck"),
+            request_bytes_max,
+            txn_ops_max: flags.number("max-txn-ops", 1),
+            concurrent_streams_max: flags.number("max-concurrent-streams", 1),
+            keepalive: Keepalive {
+                interval_ms: flags.time("grpc-keepalive-interval"),
+                timeout_ms: flags.time("grpc-keepalive-timeout"),
+            },
+            reuse_port: flags.switch("socket-reuse-port"),
+            reuse_address: flags.switch("socket-reuse-address"),
+            grpc_gateway: flags.switch("enable-grpc-gateway"),
+            console: flags.switch("enable-console"),
+            cors: flags.list("cors"),
+            host_whitelist: flags.list("host-whitelist"),
+            keyspace_domain: {
+                let domain = flags.typed.value("keyspace-domain");
+                let domain = (!domain.is_empty()).then(|| naming::domain(domain)).transpose();
+                flags.take(domain.map_err(|error| format!("--keyspace-domain: {error}")), None)
+            },
+            listen_keyspace_urls: {
+                let urls = flags.list("listen-keyspace-urls").into_iter().map(|text| {
+                    let (name, url) = text.split_once('=').ok_or("expected NAME=URL")?;
+                    match is_keyspace_name(name) {
+                        true => Ok((name.to_string(), Url::parse(url)?)),
+                        false => Err(format!("no keyspace can be called {name:?}")),
+                    }
+                });
+                let urls: Result<_, String> = urls.collect();
+                let urls = urls.map_err(|error| format!("--listen-keyspace-urls: {error}"));
+                flags.take(urls, Vec::new())
+            },
+            auth_token: {
+                let token = TokenOptions::parse(flags.typed.value("auth-token"));
+                flags.take(token, TokenOptions::Simple)
+            },
+            auth_token_ttl_ms: flags.number("auth-token-ttl", 1u64).saturating_mul(1000),
+            progress_interval_ms: flags
+                .time_of_at_least("watch-progress-notify-interval", PROGRESS_INTERVAL_MIN),
+            lease_checkpoints: on("LeaseCheckpoint"),
+            bcrypt_cost: match flags.number("bcrypt-cost", i64::MIN) {
+                cost @ 4..=31 => cost as u32,
+                cost => {
+                    let warning = format!("--bcrypt-cost={cost} is not from 4 to 31: 10 is used");
+                    flags.warnings.push(warning);
+                    10
+                }
+            },
+            client_threads: match flags.number("client-threads", 0) {
+                0 => std::thread::available_parallelism().map_or(1, |n| n.get()),
+                n => n,
+            },
+            log: log_options(flags),
+            warning_apply_ms: flags.time("warning-apply-duration"),
+            warning_request_ms: flags.time("warning-unary-request-duration"),
+            traces: traces(flags),
+            metrics_extensive: flags.choice("metrics", [("basic", false), ("extensive", true)]),
+        }
+    }
+
+    /// What `--initial-cluster` says of this member.
+    pub fn own_entry(&self) -> Result<&InitialMember, ConfigError> {
+        self.initial_cluster.iter().find(|m| m.name == self.name).ok_or_else(|| {
+            ConfigError(format!(
+                "--initial-cluster has no member named \"{}\": add {}={} to it, or set --name",
+                self.name,
+                self.name,
+                joined(&self.advertise_peer_urls)
+            ))
+        })
+    }
+
+    /// What must hold before a member without data may begin a cluster.
+    pub fn check_bootstrap(&self, names: &Names) -> Result<(), ConfigError> {
+        let me = self.own_entry()?;
+        if !names.same(&me.peer_urls, &self.advertise_peer_urls) {
+            return wrong(format!(
+                "--initial-cluster says {}={}, but --initial-advertise-peer-urls={}: make them the \
+                 same",
+                self.name,
+                joined(&me.peer_urls),
+                joined(&self.advertise_peer_urls)
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn log_options(flags: &mut Checks<'_>) -> LogOptions {
+    let text = flags.typed.value("log-level");
+    let level = logging::level(text).unwrap_or_else(|| {
+        flags.wrong(format!(
+            "--log-level={text} is unknown: say debug, info, warn, error, panic or fatal"
+        ));
+        tracing::level_filters::LevelFilter::INFO
+    });
+    let format = flags.choice("log-format", [("json", Format::Json), ("console", Format::Console)]);
+    if flags.typed.value("logger") != "zap" {
+        flags.wrong("--logger has one value, which is zap: its lines are what is written");
+    }
+    let mut outputs = Vec::new();
+    for name in flags.list("log-outputs") {
+        let output = match name.as_str() {
+            "default" | "stderr" => Output::Stderr,
+            "stdout" => Output::Stdout,
+            "systemd/journal" => Output::Journal,
+            path => Output::File(PathBuf::from(path)),
+        };
+        if !outputs.contains(&output) {
+            outputs.push(output);
+        }
+    }
+    let rotation = flags.switch("enable-log-rotation").then(|| {
+        let files = outputs.iter().filter(|output| matches!(output, Output::File(_))).count();
+        if files != 1 {
+            flags.wrong(
+                "--log-outputs requires a single file path when --enable-log-rotation is set",
+            );
+        }
+        let text = flags.typed.value("log-rotation-config-json");
+        match Rotation::parse(text) {
+            Ok((rotation, idle)) => {
+                if !idle.is_empty() {
+                    let idle = idle.join(", ");
+                    let warning =
+                        format!("--log-rotation-config-json: {idle}: no effect in quorate");
+                    flags.warnings.push(warning);
+                }
+                Some(rotation)
+            }
+            Err(why) => {
+                flags.wrong(format!("--log-rotation-config-json: {why}"));
+                None
+            }
+        }
+    });
+    LogOptions { level, format, outputs, rotation: rotation.flatten() }
+}
+
+fn traces(flags: &mut Checks<'_>) -> Option<TraceOptions> {
+    let per_million = flags.number("distributed-tracing-sampling-rate", 0);
+    if per_million > 1_000_000 {
+        flags.wrong("--distributed-tracing-sampling-rate is out of a million: it is larger");
+    }
+    flags.switch("enable-distributed-tracing").then(|| TraceOptions {
+        address: flags.text("distributed-tracing-address"),
+        service_name: flags.text("distributed-tracing-service-name"),
+        instance_id: flags.text("distributed-tracing-instance-id"),
+        per_million,
+    })
+}
+
+/// `--auto-compaction-*`: hours without a unit, as in etcd.
+fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
+    let text = flags.typed.value("auto-compaction-retention");
+    match flags.typed.value("auto-compaction-mode") {
+        "periodic" => {
+            let ms = match text.parse::<u64>() {
+                Ok(hours) => hours.saturating_mul(3_600_000),
+                Err(_) => flags.time("auto-compaction-retention"),
+            };
+            (ms > 0).then_some(Retention::Time { ms })
+        }
+        "revision" => {
+            let count = flags.number("auto-compaction-retention", 0);
+            (count > 0).then_some(Retention::Revisions(count))
+        }
+        other => {
+            flags.wrong(format!(
+                "--auto-compaction-mode={other} is unknown: say periodic or revision"
+            ));
+            None
+        }
+    }
+}
+
+/// etcd's feature gates of 3.6 and 3.7, and the switches of 3.5 that became some of them.
+const GATES: [(&str, Option<&str>); 9] = [
+    ("CompactHashCheck", Some("experimental-compact-hash-check-enabled")),
+    ("FastLeaseKeepAlive", None),
+    ("InitialCorruptCheck", Some("experimental-initial-corrupt-check")),
+    ("LeaseCheckpoint", Some("experimental-enable-lease-checkpoint")),
+    ("LeaseCheckpointPersist", Some("experimental-enable-lease-checkpoint-persist")),
+    ("PriorityRequest", None),
+    ("SetMemberLocalAddr", None),
+    ("StopGRPCServiceOnDefrag", Some("experimental-stop-grpc-service-on-defrag")),
+    ("TxnModeWriteWithSharedBuffer", Some("experimental-txn-mode-write-with-shared-buffer")),
+];
+/// What these ask for is here; the others have nothing to switch.
+const GATES_THAT_ACT: [&str; 4] =
+    ["CompactHashCheck", "InitialCorruptCheck", "LeaseCheckpoint", "LeaseCheckpointPersist"];
+
+/// The gates that are open by request.
+fn gates(flags: &mut Checks<'_>) -> BTreeSet<&'static str> {
+    let mut open = BTreeSet::new();
+    for (gate, switch) in GATES {
+        if switch.is_some_and(|switch| flags.typed.given(switch).is_some() && flags.switch(switch))
+        {
+            open.insert(gate);
+        }
+    }
+    let mut idle = Vec::new();
+    for part in flags.list("feature-gates") {
+        let Some((name, Some(on))) = part.split_once('=').map(|(name, on)| (name, truth(on)))
+        else {
+            flags.wrong(format!("--feature-gates: {part} is not name=true or name=false"));
+            continue;
+        };
+        let all = name == "AllAlpha" || name == "AllBeta";
+        let Some((gate, _)) = GATES.iter().find(|(gate, _)| *gate == name) else {
+            if !all {
+                flags.wrong(format!("--feature-gates: unrecognized feature gate: {name}"));
+            } else if on {
+                idle.push(part);
+            }
+            continue;
+        };
+        if !on {
+            open.remove(gate);
+            continue;
+        }
+        open.insert(gate);
+        if !GATES_THAT_ACT.contains(gate) {
+            idle.push(part);
+        }
+    }
+    if !idle.is_empty() {
+        flags
+            .warnings
+            .push(format!("feature gates without effect in quorate: {}", idle.join(", ")));
+    }
+    open
+}
+
+/// `name=url,name=url`: a name that comes more than once has several URLs.
+pub(super) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigError> {
+    let mut members: BTreeMap<&str, Vec<Url>> = BTreeMap::new();
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let Some((name, url)) = part.split_once('=').filter(|(name, _)| !name.is_empty()) else {
+            return wrong(format!("--initial-cluster: \"{part}\" is not name=URL"));
+        };
+        let urls = url.split(',').map(Url::parse).collect::<Result<Vec<Url>, String>>();
+        for url in urls.map_err(|why| ConfigError(format!("--initial-cluster: {why}")))? {
+            if let Some(other) = members.iter().find(|(_, urls)| urls.contains(&url)) {
+                return wrong(format!(
+                    "--initial-cluster: {url} is given for {} and for {name}: each member needs \
+                     its own",
+                    other.0
+                ));
+            }
+            members.entry(name).or_default().push(url);
+        }
+    }
+    if members.is_empty() {
+        return wrong("--initial-cluster is empty: list name=URL of every first member");
+    }
+    let member = |(name, mut peer_urls): (&str, Vec<Url>)| {
+        peer_urls.sort();
+        InitialMember { name: name.to_string(), peer_urls }
+    };
+    Ok(members.into_iter().map(member).collect())
+}
+
+pub(super) fn joined(urls: &[Url]) -> String {
+    urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::flags;
+    use std::ffi::OsString;
+
+    pub fn config(args: &[&str]) -> Result<Config, ConfigError> {
+        let typed = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
+        Config::new(&typed, &mut Vec::new())
+    }
+
+    fn boot(args: &[&str]) -> Result<(), ConfigError> {
+        config(args)?.check_bootstrap(&Names::default())
+    }
+
+    #[test]
+    fn the_defaults_are_etcds() {
+        let c = config(&[]).expect("valid");
+        assert_eq!((c.name.as_str(), c.data_dir.to_str()), ("default", Some("default.quorate")));
+        assert_eq!(joined(&c.listen_client_urls), "http://localhost:2379");
+        assert_eq!(joined(&c.listen_peer_urls), "http://localhost:2380");
+        assert_eq!(joined(&c.advertise_client_urls), "http://localhost:2379");
+        assert_eq!(joined(&c.advertise_peer_urls), "http://localhost:2380");
+        assert_eq!((c.heartbeat_ms, c.election_ms, c.snapshot_count), (100, 1000, 10_000));
+        assert_eq!((c.request_bytes_max, c.txn_ops_max), (1_572_864, 128));
+        assert_eq!((c.learners_max, c.strict_reconfig), (1, true));
+        assert_eq!((c.quota_bytes, c.cache_bytes), (Some(2 << 30), 256 << 20));
+        assert_eq!(c.cluster_token, "etcd-cluster");
+        assert_eq!(c.cluster_state, ClusterState::New);
+        c.check_bootstrap(&Names::default()).expect("a member of its own cluster");
+    }
+
+    #[test]
+    fn the_data_directory_is_named_after_the_member() {
+        assert_eq!(config(&["--name=a"]).expect("valid").data_dir, PathBuf::from("a.quorate"));
+        assert_eq!(config(&["--data-dir=/d"]).expect("valid").data_dir, PathBuf::from("/d"));
+    }
+
+    #[test]
+    fn quotas() {
+        let quota = |v: &str| config(&["--quota-backend-bytes", v]).expect("valid").quota_bytes;
+        assert_eq!((quota("-1"), quota("0"), quota("5")), (None, Some(2 << 30), Some(5)));
+    }
+
+    #[test]
+    fn an_initial_cluster_may_repeat_names() {
+        let c = config(&["--initial-cluster=b=http://2:1,a=http://1:2,a=http://1:1"]);
+        let c = c.expect("valid").initial_cluster;
+        let shown: Vec<_> = c.iter().map(|m| (m.name.as_str(), joined(&m.peer_urls))).collect();
+        assert_eq!(shown, [("a", "http://1:1,http://1:2".into()), ("b", "http://2:1".into())]);
+    }
+
+    #[test]
+    fn each_mistake_says_what_to_do() {
+        let two = "--initial-cluster=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380";
+        for (args, part) in [
+            (&["--listen-metrics-urls=localhost:1"][..], "URL scheme must be http, https, unix"),
+            (&["--listen-peer-urls=http://example.com:1"], "expected IP in URL for binding"),
+            (&["--listen-peer-urls=https://10.0.0.1:1"], "TLS key/cert (--peer-cert-file"),
+            (&["--listen-metrics-urls=https://10.0.0.1:1"], "provided for metrics secure url"),
+            (&["--cert-file=a"], "--cert-file and --key-file must both be given"),
+            (&["--auto-compaction-mode=daily"], "say periodic or revision"),
+            (&["--auto-compaction-retention=1d"], "is no time"),
+            (&["--feature-gates=Nope=true"], "unrecognized feature gate: Nope"),
+            (&["--metrics=all"], "say basic or extensive"),
+            (&["--listen-client-urls=http://127.0.0.1:1"], "--advertise-client-urls is required"),
+            (&["--initial-advertise-peer-urls=http://:1"], "has no host"),
+            (&["--election-timeout=499"], "at least as 5 times"),
+            (&["--election-timeout=50001"], "is too long"),
+            (&["--heartbeat-interval=0"], "must be at least 1"),
+            (&["--max-txn-ops=x"], "--max-txn-ops=x is not a number"),
+            (&["--initial-cluster-state=old"], "say new or existing"),
+            (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "is greater than max"),
+            (&["--max-learners=0"], "it must be at least 1"),
+            (&["--strict-reconfig-check=maybe"], "say true or false"),
+            (&["--log-level=loud"], "--log-level=loud is unknown"),
+            (&["--name=a=b"], "--name must not"),
+            (&["--initial-cluster=http://1:1"], "is not name=URL"),
+            (&["--initial-cluster="], "--initial-cluster is empty"),
+            (&["--initial-cluster=a=http://1:1,b=http://1:1"], "each member needs its own"),
+            (&[two], "has no member named \"default\": add default=http://localhost:2380"),
+            (&[two, "--name=a"], "make them the same"),
+        ] {
+            let error = boot(args).expect_err(part).to_string();
+            assert!(error.contains(part), "{args:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn localhost_and_its_address_are_the_same() {
+        boot(&["--initial-cluster=default=http://127.0.0.1:2380"]).expect("the same URL");
+    }
+
+    #[test]
+    fn a_lone_member_may_advertise_everything_with_a_warning() {
+        let args = [
+            "--listen-client-urls=http://0.0.0.0:2379",
+            "--advertise-client-urls=http://0.0.0.0:2379",
+        ];
+        let typed = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
+        let mut warnings = Vec::new();
+        Config::new(&typed, &mut warnings).expect("valid");
+        assert!(
+            warnings[0].contains("no other machine can dial http://0.0.0.0:2379"),
+            "{warnings:?}"
+        );
+    }
+
+    #[test]
+    fn all_mistakes_are_told_at_once() {
+        let args = ["--heartbeat-interval=x", "--metrics=all", "--listen-peer-urls=a,ftp://b:1"];
+        let error = config(&args).expect_err("four mistakes").to_string();
+        assert_eq!(error.lines().count(), 4, "{error}");
+    }
+
+    #[test]
+    fn logs_go_where_they_are_sent() {
+        let log = |args: &[&str]| config(args).map(|config| config.log);
+        let options = log(&[]).expect("valid");
+        assert_eq!((options.outputs, options.rotation), (vec![Output::Stderr], None));
+        let args =
+            ["--log-outputs=stdout,/a,stdout", "--enable-log-rotation", "--log-format=console"];
+        let options = log(&args).expect("valid");
+        assert_eq!(options.outputs, [Output::Stdout, Output::File("/a".into())]);
+        assert_eq!((options.rotation.is_some(), options.format), (true, Format::Console));
+        for wrong in [&["--enable-log-rotation"][..], &["--logger=capnslog"], &["--log-format=xml"]]
+        {
+            log(wrong).expect_err("wrong");
+        }
+    }
+
+    #[test]
+    fn history_is_kept_by_time_or_by_count() {
+        let kept = |mode: &str, length: &str| {
+            let mode = format!("--auto-compaction-mode={mode}");
+            let length = format!("--auto-compaction-retention={length}");
+            config(&[&mode, &length]).expect("valid").auto_compaction
+        };
+        assert_eq!(kept("periodic", "72h"), Some(Retention::Time { ms: 72 * 3_600_000 }));
+        assert_eq!(kept("periodic", "72"), Some(Retention::Time { ms: 72 * 3_600_000 }));
+        assert_eq!(kept("periodic", "0"), None);
+        assert_eq!(kept("revision", "1000"), Some(Retention::Revisions(1000)));
+        assert_eq!(kept("revision", "0"), None);
+    }
+
+    #[test]
+    fn gates_are_known_by_their_older_switches_too() {
+        for args in [
+            &["--experimental-enable-lease-checkpoint"][..],
+            &["--feature-gates=LeaseCheckpoint=true"],
+        ] {
+            let c = config(args).expect("valid");
+            assert_eq!((c.lease_checkpoints, c.initial_corrupt_check), (true, false));
+        }
+        let c = config(&["--feature-gates=InitialCorruptCheck=true,AllAlpha=false"]);
+        assert!(c.expect("valid").initial_corrupt_check);
+    }
+}

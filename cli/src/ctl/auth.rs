@@ -1,0 +1,435 @@
+//! `auth`, `user` and `role`.
+
+use super::page::{Forms, Page};
+use super::{Asker, Ctl, Done, Failure, prefix_end};
+use crate::go_text;
+use clap::{ArgAction, Subcommand};
+use quorate::api::proto::authpb::permission::Type;
+use quorate::api::proto::authpb::{Permission, UserAddOptions};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+
+#[derive(Clone, Copy, Subcommand)]
+pub enum Auth {
+    /// From now on users must sign in
+    Enable,
+    /// From now on everybody may do everything
+    Disable,
+    /// Whether users must sign in
+    Status,
+}
+
+#[derive(Subcommand)]
+pub enum User {
+    /// Make a user
+    Add {
+        /// A name, or name:password
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+        /// Ask for the password at the terminal; false reads it from standard input
+        #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
+        #[arg(require_equals = true, default_missing_value = "true")]
+        interactive: bool,
+        /// The password
+        #[arg(long, default_value = "", hide_default_value = true)]
+        new_user_password: String,
+        /// Signs in by certificate only
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Delete a user
+    Delete {
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+    },
+    /// Print a user's roles
+    Get {
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+        /// And what they permit
+        #[arg(long)]
+        detail: bool,
+    },
+    /// Print all users
+    List,
+    /// Change a user's password
+    Passwd {
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+        /// Ask for the password at the terminal; false reads it from standard input
+        #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
+        #[arg(require_equals = true, default_missing_value = "true")]
+        interactive: bool,
+    },
+    /// Give a user a role
+    GrantRole {
+        #[arg(value_name = "USER ROLE")]
+        args: Vec<String>,
+    },
+    /// Take a role from a user
+    RevokeRole {
+        #[arg(value_name = "USER ROLE")]
+        args: Vec<String>,
+    },
+}
+
+#[derive(Subcommand)]
+pub enum Role {
+    /// Make a role
+    Add {
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+    },
+    /// Delete a role
+    Delete {
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+    },
+    /// Print what a role permits
+    Get {
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+    },
+    /// Print all roles
+    List,
+    /// Let a role read, write or readwrite a key, or the keys in [KEY, END)
+    GrantPermission {
+        #[arg(value_name = "ROLE TYPE KEY [END]")]
+        args: Vec<String>,
+        /// All keys that begin with KEY
+        #[arg(long)]
+        prefix: bool,
+        /// All keys from KEY on
+        #[arg(long)]
+        from_key: bool,
+    },
+    /// Take back what was granted for a key, or for the keys in [KEY, END)
+    RevokePermission {
+        #[arg(value_name = "ROLE KEY [END]")]
+        args: Vec<String>,
+        /// All keys that begin with KEY
+        #[arg(long)]
+        prefix: bool,
+        /// All keys from KEY on
+        #[arg(long)]
+        from_key: bool,
+    },
+}
+
+fn one<'a>(args: &'a [String], usage: &str) -> Result<&'a String, Failure> {
+    if let [one] = args { Ok(one) } else { Err(Failure::usage(usage)) }
+}
+fn two<'a>(args: &'a [String], usage: &str) -> Result<(&'a String, &'a String), Failure> {
+    if let [a, b] = args { Ok((a, b)) } else { Err(Failure::usage(usage)) }
+}
+
+impl Auth {
+    pub async fn run(self, ctl: &Ctl) -> Done {
+        let mut client = ctl.auth().await?;
+        match self {
+            Auth::Status => {
+                let reply = client.auth_status(pb::AuthStatusRequest {}).await?.into_inner();
+                return ctl.print(&Forms::of(&reply, &|page| {
+                    page.line(format_args!("Authentication Status: {}", reply.enabled));
+                    page.line(format_args!("AuthRevision: {}", reply.auth_revision));
+                }));
+            }
+            Auth::Disable => {
+                client.auth_disable(pb::AuthDisableRequest {}).await?;
+                say!("Authentication Disabled");
+            }
+            Auth::Enable => {
+                enable(&mut client).await?;
+                say!("Authentication Enabled");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Switches users on, with a root user who may do everything.
+pub async fn enable(client: &mut AuthClient<Asker>) -> Done {
+    let enabled = client.auth_enable(pb::AuthEnableRequest {}).await;
+    if let Err(status) = enabled {
+        if !status.message().contains("root user does not have root role") {
+            return Err(status.into());
+        }
+        let [user, role, name] = ["root"; 3].map(str::to_string);
+        // It may be there, and only not be given to root.
+        let _ = client.role_add(pb::AuthRoleAddRequest { name }).await;
+        client.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
+        client.auth_enable(pb::AuthEnableRequest {}).await?;
+    }
+    Ok(())
+}
+
+/// From the terminal twice, or a line of standard input.
+fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
+    if !interactive {
+        let mut line = String::new();
+        std::io::stdin().read_line(&mut line)?;
+        return Ok(line.trim().to_string());
+    }
+    let ask = |prompt: String| {
+        rpassword::prompt_password(prompt)
+            .map_err(|error| Failure::usage(format!("failed to ask password: {error}")))
+    };
+    let password = ask(format!("Password of {name}: "))?;
+    if password.is_empty() {
+        return Err(Failure::usage("empty password"));
+    }
+    match ask(format!("Type password of {name} again for confirmation: "))? == password {
+        true => Ok(password),
+        false => Err(Failure::usage("given passwords are different")),
+    }
+}
+
+impl User {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        match self {
+            User::Add { args, interactive, new_user_password, no_password } => {
+                let typed = one(args, "user add command requires user name as its argument")?;
+                let (name, password) = match typed.split_once(':') {
+                    _ if *no_password => (typed.clone(), String::new()),
+                    _ if !new_user_password.is_empty() => {
+                        (typed.clone(), new_user_password.clone())
+                    }
+                    Some(("", _)) => return Err(Failure::usage("empty user name is not allowed")),
+                    Some((name, password)) => (name.to_string(), password.to_string()),
+                    None => (typed.clone(), new_password(typed, *interactive)?),
+                };
+                let options = Some(UserAddOptions { no_password: *no_password });
+                let hashed_password = String::new();
+                let request = pb::AuthUserAddRequest {
+                    name: name.clone(),
+                    password,
+                    options,
+                    hashed_password,
+                };
+                let reply = ctl.auth().await?.user_add(request).await?.into_inner();
+                ctl.told(&reply, format_args!("User {name} created"))
+            }
+            User::Delete { args } => {
+                let name = one(args, "user delete command requires user name as its argument")?;
+                let request = pb::AuthUserDeleteRequest { name: name.clone() };
+                let reply = ctl.auth().await?.user_delete(request).await?.into_inner();
+                ctl.told(&reply, format_args!("User {name} deleted"))
+            }
+            User::Get { args, detail } => {
+                let name = one(args, "user get command requires user name as its argument")?;
+                let mut client = ctl.auth().await?;
+                let request = pb::AuthUserGetRequest { name: name.clone() };
+                let reply = client.user_get(request).await?.into_inner();
+                if !detail {
+                    return ctl.print(&Forms::of(&reply, &|page| {
+                        let roles: String =
+                            reply.roles.iter().map(|role| format!(" {role}")).collect();
+                        page.line(format_args!("User: {name}\nRoles:{roles}"));
+                    }));
+                }
+                say!("User: {name}");
+                for role in &reply.roles {
+                    say!("");
+                    get_role(ctl, &mut client, role).await?;
+                }
+                Ok(())
+            }
+            User::List => {
+                let reply = ctl.auth().await?.user_list(pb::AuthUserListRequest {}).await?;
+                let reply = reply.into_inner();
+                ctl.print(&Forms::of(&reply, &|page| {
+                    reply.users.iter().for_each(|user| page.line(format_args!("{user}")));
+                }))
+            }
+            User::Passwd { args, interactive } => {
+                let name = one(args, "user passwd command requires user name as its argument")?;
+                let request = pb::AuthUserChangePasswordRequest {
+                    name: name.clone(),
+                    password: new_password(name, *interactive)?,
+                    hashed_password: String::new(),
+                };
+                let reply = ctl.auth().await?.user_change_password(request).await?.into_inner();
+                ctl.told(&reply, format_args!("Password updated"))
+            }
+            User::GrantRole { args } => {
+                let usage = "user grant command requires user name and role name as its argument";
+                let (user, role) = two(args, usage)?;
+                let request =
+                    pb::AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
+                let reply = ctl.auth().await?.user_grant_role(request).await?.into_inner();
+                ctl.told(&reply, format_args!("Role {role} is granted to user {user}"))
+            }
+            User::RevokeRole { args } => {
+                let usage = "user revoke-role requires user name and role name as its argument";
+                let (user, role) = two(args, usage)?;
+                let request =
+                    pb::AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
+                let reply = ctl.auth().await?.user_revoke_role(request).await?.into_inner();
+                ctl.told(&reply, format_args!("Role {role} is revoked from user {user}"))
+            }
+        }
+    }
+}
+
+impl Role {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        match self {
+            Role::Add { args } => {
+                let name = one(args, "role add command requires role name as its argument")?;
+                let request = pb::AuthRoleAddRequest { name: name.clone() };
+                let reply = ctl.auth().await?.role_add(request).await?.into_inner();
+                ctl.told(&reply, format_args!("Role {name} created"))
+            }
+            Role::Delete { args } => {
+                let role = one(args, "role delete command requires role name as its argument")?;
+                let request = pb::AuthRoleDeleteRequest { role: role.clone() };
+                let reply = ctl.auth().await?.role_delete(request).await?.into_inner();
+                ctl.told(&reply, format_args!("Role {role} deleted"))
+            }
+            Role::Get { args } => {
+                let role = one(args, "role get command requires role name as its argument")?;
+                get_role(ctl, &mut ctl.auth().await?, role).await
+            }
+            Role::List => {
+                let reply = ctl.auth().await?.role_list(pb::AuthRoleListRequest {}).await?;
+                let reply = reply.into_inner();
+                ctl.print(&Forms {
+                    fields: Some(&|page| {
+                        page.header(&reply.header);
+                        let quoted =
+                            |role: &String| format!(" {}", go_text::quote(role.as_bytes()));
+                        let roles: String = reply.roles.iter().map(quoted).collect();
+                        page.line(format_args!("\"Roles\" :{roles}"));
+                    }),
+                    ..Forms::of(&reply, &|page| {
+                        reply.roles.iter().for_each(|role| page.line(format_args!("{role}")));
+                    })
+                })
+            }
+            Role::GrantPermission { args, prefix, from_key } => {
+                let [role, kind, range @ ..] = &args[..] else { return Err(grant_usage()) };
+                if range.is_empty() {
+                    return Err(grant_usage());
+                }
+                let perm_type = match kind.to_uppercase().as_str() {
+                    "READ" => Type::Read,
+                    "WRITE" => Type::Write,
+                    "READWRITE" => Type::Readwrite,
+                    _ => return Err(Failure::usage(format!("invalid permission type: {kind}"))),
+                };
+                let (key, range_end) = permitted(range, *prefix, *from_key)?;
+                let (perm_type, key, range_end) = (perm_type as i32, key.into(), range_end.into());
+                let perm = Some(Permission { perm_type, key, range_end });
+                let request = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm };
+                let reply = ctl.auth().await?.role_grant_permission(request).await?.into_inner();
+                ctl.told(&reply, format_args!("Role {role} updated"))
+            }
+            Role::RevokePermission { args, prefix, from_key } => {
+                let [role, range @ ..] = &args[..] else { return Err(revoke_usage()) };
+                if range.is_empty() {
+                    return Err(revoke_usage());
+                }
+                let (key, end) = permitted(range, *prefix, *from_key)?;
+                let request = pb::AuthRoleRevokePermissionRequest {
+                    role: role.clone(),
+                    key: key.into(),
+                    range_end: end.clone().into(),
+                };
+                let reply = ctl.auth().await?.role_revoke_permission(request).await?.into_inner();
+                let key = &range[0];
+                let what = match &end[..] {
+                    [] => format!("key {key}"),
+                    [0] => format!("range [{key}, <open ended>"),
+                    end => format!("range [{key}, {})", String::from_utf8_lossy(end)),
+                };
+                ctl.told(&reply, format_args!("Permission of {what} is revoked from role {role}"))
+            }
+        }
+    }
+}
+
+fn grant_usage() -> Failure {
+    Failure::usage(
+        "role grant command requires role name, permission type, and key [endkey] as its argument",
+    )
+}
+fn revoke_usage() -> Failure {
+    Failure::usage(
+        "role revoke-permission command requires role name and key [endkey] as its argument",
+    )
+}
+
+/// A permission's range; its end is empty for one key.
+fn permitted(args: &[String], prefix: bool, from_key: bool) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+    if prefix && from_key {
+        return Err(Failure::usage("--from-key and --prefix flags are mutually exclusive"));
+    }
+    let key = args[0].clone().into_bytes();
+    let end = match args.get(1) {
+        // No key is empty: from the first that there can be.
+        _ if key.is_empty() => {
+            return Ok((vec![0], if prefix || from_key { vec![0] } else { Vec::new() }));
+        }
+        Some(_) if prefix => {
+            return Err(Failure::usage("unexpected endkey argument with --prefix flag"));
+        }
+        Some(_) if from_key => {
+            return Err(Failure::usage("unexpected endkey argument with --from-key flag"));
+        }
+        Some(end) => end.clone().into_bytes(),
+        None if prefix => prefix_end(&key),
+        None if from_key => vec![0],
+        None => Vec::new(),
+    };
+    Ok((key, end))
+}
+
+async fn get_role(ctl: &Ctl, client: &mut AuthClient<Asker>, role: &str) -> Done {
+    let request = pb::AuthRoleGetRequest { role: role.to_string() };
+    let reply = client.role_get(request).await?.into_inner();
+    let granted = |page: &mut Page, kinds: [Type; 2]| {
+        for perm in &reply.perm {
+            if !kinds.map(|kind| kind as i32).contains(&perm.perm_type) {
+                continue;
+            }
+            let [key, end] =
+                [&perm.key, &perm.range_end].map(|bytes| String::from_utf8_lossy(bytes));
+            let is_prefix = !key.is_empty() && prefix_end(&perm.key)[..] == perm.range_end[..];
+            let prefix = if is_prefix { format!(" (prefix {key})") } else { String::new() };
+            match end.as_ref() {
+                "" => page.line(format_args!("\t{key}")),
+                "\0" => page.line(format_args!("\t[{key}, <open ended>{prefix}")),
+                end => page.line(format_args!("\t[{key}, {end}){prefix}")),
+            }
+        }
+    };
+    // Root may do everything without being granted it.
+    let is_all = role == "root" && reply.perm.is_empty();
+    ctl.print(&Forms {
+        fields: Some(&|page| {
+            page.header(&reply.header);
+            for perm in &reply.perm {
+                let kind = Type::try_from(perm.perm_type).unwrap_or_default();
+                page.line(format_args!("\"PermType\" :  {}", kind.as_str_name()));
+                page.quoted("Key", &perm.key);
+                page.quoted("RangeEnd", &perm.range_end);
+            }
+        }),
+        ..Forms::of(&reply, &|page| {
+            page.line(format_args!("Role {role}"));
+            for (what, kind) in [("Read", Type::Read), ("Write", Type::Write)] {
+                page.line(format_args!("KV {what}:"));
+                match is_all {
+                    true => page.line(format_args!("\t[, <open ended>")),
+                    false => granted(page, [kind, Type::Readwrite]),
+                }
+            }
+        })
+    })
+}
+
+impl Ctl {
+    pub async fn auth(&self) -> Result<AuthClient<Asker>, Failure> {
+        Ok(AuthClient::new(self.member().await?))
+    }
+}

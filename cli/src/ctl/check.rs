@@ -1,0 +1,271 @@
+//! `check perf` and `check datascale`: whether a cluster can bear a load, by putting it on it.
+
+use super::{Ctl, Done, Failure, INVALID_INPUT, UNSUPPORTED, keys};
+use crate::go_text;
+use crate::progress::Progress;
+use clap::{Args, Subcommand};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinSet;
+
+#[derive(Subcommand)]
+pub enum Check {
+    /// Whether the cluster takes so many writes a second, each in time
+    Perf(Load<'p'>),
+    /// How much memory a member needs for so many keys
+    Datascale(Load<'d'>),
+}
+
+/// `WHAT` keeps the keys of the two apart.
+#[derive(Args)]
+pub struct Load<const WHAT: char> {
+    /// s, m, l or xl
+    #[arg(long, default_value = "s")]
+    load: String,
+    /// What the keys begin with; there must be none
+    #[arg(long, default_value = if WHAT == 'p' { "/etcdctl-check-perf/" } else { "/etcdctl-check-datascale/" })]
+    prefix: String,
+    /// Compact afterwards
+    #[arg(long)]
+    auto_compact: bool,
+    /// Defragment afterwards
+    #[arg(long)]
+    auto_defrag: bool,
+}
+
+const PERF_TIME: Duration = Duration::from_secs(60);
+
+/// Clients, and writes a second or in all.
+const PERF: [(usize, u64); 4] = [(50, 150), (200, 1_000), (500, 8_000), (1_000, 15_000)];
+const DATASCALE: [(usize, u64); 4] =
+    [(50, 10_000), (200, 100_000), (500, 1_000_000), (1_000, 3_000_000)];
+
+/// How long writes took, in seconds, and what went wrong how often.
+#[derive(Default)]
+struct Report {
+    took: Vec<f64>,
+    errors: BTreeMap<String, u64>,
+}
+
+impl Check {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        match self {
+            Check::Perf(load) => load.perf(ctl).await,
+            Check::Datascale(load) => load.datascale(ctl).await,
+        }
+    }
+}
+
+impl<const WHAT: char> Load<WHAT> {
+    fn size(&self, sizes: &[(usize, u64); 4]) -> Result<(usize, u64), Failure> {
+        let at = match self.load.as_str() {
+            "s" | "small" => 0,
+            "m" | "medium" => 1,
+            "l" | "large" => 2,
+            "xl" | "xLarge" => 3,
+            other => {
+                return Err(Failure::new(UNSUPPORTED, format!("unknown load option {other}")));
+            }
+        };
+        Ok(sizes[at])
+    }
+
+    fn range(&self) -> Result<(bytes::Bytes, bytes::Bytes), Failure> {
+        keys::range(&[self.prefix.clone().into()], true, false)
+    }
+
+    async fn must_be_empty(&self, ctl: &Ctl) -> Done {
+        let (key, range_end) = self.range()?;
+        let request = pb::RangeRequest { key, range_end, limit: 1, ..Default::default() };
+        match ctl.kv().await?.range(request).await?.into_inner().kvs.is_empty() {
+            true => Ok(()),
+            false => {
+                let quoted = go_text::quote(self.prefix.as_bytes());
+                let why = format!(
+                    "prefix {quoted} has keys. Delete with 'etcdctl del --prefix {}' first",
+                    self.prefix
+                );
+                Err(Failure::new(INVALID_INPUT, why))
+            }
+        }
+    }
+
+    /// Puts by so many clients, as often as `tickets` come.
+    async fn write(
+        &self,
+        ctl: &Ctl,
+        clients: usize,
+        value_bytes: usize,
+        key_bytes: usize,
+        tickets: mpsc::Receiver<u64>,
+    ) -> Result<Report, Failure> {
+        let tickets = Arc::new(Mutex::new(tickets));
+        let mut running = JoinSet::new();
+        for _ in 0..clients {
+            let mut client = KvClient::new(ctl.member().await?);
+            let (tickets, prefix) = (tickets.clone(), self.prefix.clone());
+            running.spawn(async move {
+                let mut report = Report::default();
+                loop {
+                    let Some(ticket) = tickets.lock().await.recv().await else { return report };
+                    // Spread over the key space as hashes are.
+                    let name = ticket.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                    let key = format!("{prefix}{name:0key_bytes$x}");
+                    let value = vec![b'v'; value_bytes];
+                    let request = pb::PutRequest {
+                        key: key.into(),
+                        value: value.into(),
+                        ..Default::default()
+                    };
+                    let begun = Instant::now();
+                    match client.put(request).await {
+                        Ok(_) => report.took.push(begun.elapsed().as_secs_f64()),
+                        Err(status) => *report.errors.entry(super::text(status)).or_default() += 1,
+                    }
+                }
+            });
+        }
+        let mut all = Report::default();
+        while let Some(report) = running.join_next().await {
+            let report = report.map_err(|error| error.to_string())?;
+            all.took.extend(report.took);
+            report.errors.into_iter().for_each(|(why, n)| *all.errors.entry(why).or_default() += n);
+        }
+        Ok(all)
+    }
+
+    async fn perf(&self, ctl: &Ctl) -> Done {
+        let (clients, rate) = self.size(&PERF)?;
+        self.must_be_empty(ctl).await?;
+        let (give, tickets) = mpsc::channel(clients);
+        let begun = Instant::now();
+        let feed = async move {
+            let mut progress = Progress::of_steps("check perf", PERF_TIME.as_secs());
+            let mut pace = tokio::time::interval(Duration::from_secs(1) / rate as u32);
+            let (mut ticket, mut seconds) = (0, 0);
+            while begun.elapsed() < PERF_TIME && give.send(ticket).await.is_ok() {
+                ticket += 1;
+                let now = begun.elapsed().as_secs();
+                progress.add(now - seconds);
+                seconds = now;
+                pace.tick().await;
+            }
+        };
+        tokio::spawn(feed);
+        let report = self.write(ctl, clients, 1024, 256, tickets).await?;
+        let seconds = begun.elapsed().as_secs_f64();
+        let count = report.took.len() as f64;
+        let mean = report.took.iter().sum::<f64>() / count.max(1.0);
+        let squares = report.took.iter().map(|took| (took - mean).powi(2)).sum::<f64>();
+        let deviation = (squares / count.max(1.0)).sqrt();
+        let slowest = report.took.iter().copied().fold(0.0, f64::max);
+        let a_second = count / seconds;
+        let writes = a_second as u64 + 1;
+        let verdicts = [
+            match a_second / rate as f64 > 0.9 {
+                true => Ok(format!("PASS: Throughput is {writes} writes/s")),
+                false => Err(format!("FAIL: Throughput too low: {writes} writes/s")),
+            },
+            match slowest <= 0.5 {
+                true => Ok(format!("PASS: Slowest request took {slowest:.6}s")),
+                false => Err(format!("Slowest request took too long: {slowest:.6}s")),
+            },
+            match deviation <= 0.1 {
+                true => Ok(format!("PASS: Stddev is {deviation:.6}s")),
+                false => Err(format!("Stddev too high: {deviation:.6}s")),
+            },
+        ];
+        let mut is_good = report.has_no_errors()?;
+        for verdict in verdicts {
+            is_good &= verdict.is_ok();
+            say!("{}", verdict.unwrap_or_else(|bad| bad));
+        }
+        say!("{}", if is_good { "PASS" } else { "FAIL" });
+        self.clean_up(ctl).await?;
+        if is_good { Ok(()) } else { Err(Failure::silent(1)) }
+    }
+
+    async fn datascale(&self, ctl: &Ctl) -> Done {
+        let (clients, keys) = self.size(&DATASCALE)?;
+        self.must_be_empty(ctl).await?;
+        let before = resident_bytes(ctl, "before").await?;
+        say!(
+            "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \
+             {clients} concurrent clients]."
+        );
+        let (give, tickets) = mpsc::channel(clients);
+        let feed = async move {
+            let mut progress = Progress::of_steps("check datascale", keys);
+            for ticket in 0..keys {
+                if give.send(ticket).await.is_err() {
+                    break;
+                }
+                progress.add(1);
+            }
+        };
+        tokio::spawn(feed);
+        let report = self.write(ctl, clients, 512, 512, tickets).await?;
+        let after = resident_bytes(ctl, "after").await?;
+        let is_good = report.has_no_errors()?;
+        if is_good {
+            let used = (after - before) / f64::from(1 << 20);
+            say!("PASS: Approximate system memory used : {used:.2} MB.");
+        }
+        self.clean_up(ctl).await?;
+        if is_good { Ok(()) } else { Err(Failure::silent(1)) }
+    }
+
+    async fn clean_up(&self, ctl: &Ctl) -> Done {
+        // Millions of keys take longer than a command may.
+        let mut client = KvClient::new(ctl.connection.any_stream().await?);
+        let (key, range_end) = self.range()?;
+        let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+        let gone = client.delete_range(request).await?.into_inner();
+        if self.auto_compact {
+            let revision = gone.header.unwrap_or_default().revision;
+            say!("Compacting with revision {revision}");
+            client.compact(pb::CompactionRequest { revision, physical: true }).await?;
+            say!("Compacted with revision {revision}");
+        }
+        if self.auto_defrag {
+            for endpoint in ctl.connection.all().await? {
+                let quoted = go_text::quote(endpoint.as_bytes());
+                say!("Defragmenting {quoted}");
+                let member = ctl.connection.stream_channel(&endpoint).await?;
+                MaintenanceClient::new(member).defragment(pb::DefragmentRequest {}).await?;
+                say!("Defragmented {quoted}");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Report {
+    /// Says which there were.
+    fn has_no_errors(&self) -> Result<bool, Failure> {
+        if !self.errors.is_empty() {
+            say!("FAIL: too many errors");
+        }
+        for (why, times) in &self.errors {
+            say!("FAIL: ERROR({why}) -> {times}");
+        }
+        Ok(self.errors.is_empty())
+    }
+}
+
+/// Of the first endpoint's process, by its metrics.
+async fn resident_bytes(ctl: &Ctl, when: &str) -> Result<f64, Failure> {
+    let endpoints = ctl.connection.all().await?;
+    let metrics = ctl.connection.page(&endpoints[0], "/metrics").await.unwrap_or_default();
+    let line = metrics.lines().find_map(|l| l.strip_prefix("process_resident_memory_bytes "));
+    if let Some(bytes) = line.and_then(|number| number.trim().parse().ok()) {
+        return Ok(bytes);
+    }
+    say!("FAIL: Could not read process_resident_memory_bytes {when} the put operations.");
+    Err(Failure::silent(1))
+}

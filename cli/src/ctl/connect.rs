@@ -1,0 +1,377 @@
+//! How the client gets through to a member: with certificates where the endpoint wants them.
+
+use super::{BAD_CONNECTION, Failure, text};
+use crate::discovery;
+use crate::duration::nanos;
+use clap::{ArgAction, Args};
+use hyper_util::rt::TokioIo;
+use quorate::api::naming::KEYSPACE_HEADER;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate::io::sockets::{self, Place};
+use quorate::tls::stream::{Ahead, Stream};
+use quorate::tls::{Port, Side, TlsOptions};
+use quorate::types::url::Url;
+use std::fmt;
+use std::future::Future;
+use std::io;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{HeaderValue, Request, Uri};
+use tonic::transport::{Channel, Endpoint};
+
+/// Of a page; metrics of many keyspaces are long.
+const PAGE_BYTES_MAX: u64 = 64 << 20;
+/// Between two attempts to reach a member that does not answer yet.
+pub const RETRY: Duration = Duration::from_millis(200);
+
+#[derive(Args, Clone, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// Members to ask, separated by commas
+    #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(env = "ETCDCTL_ENDPOINTS")]
+    pub endpoints: Vec<String>,
+    /// Ask DNS for the members of this domain
+    #[arg(short = 'd', long, global = true, env = "ETCDCTL_DISCOVERY_SRV")]
+    pub discovery_srv: Option<String>,
+    /// The cluster's name in DNS, if it has one
+    #[arg(long, global = true, env = "ETCDCTL_DISCOVERY_SRV_NAME")]
+    pub discovery_srv_name: Option<String>,
+    /// Also take members that DNS has without certificates
+    #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
+    #[arg(require_equals = true, default_missing_value = "true")]
+    #[arg(env = "ETCDCTL_INSECURE_DISCOVERY", hide = true)]
+    pub insecure_discovery: bool,
+    /// Until one member is given up
+    #[arg(long, global = true, default_value = "2s", value_parser = time)]
+    #[arg(env = "ETCDCTL_DIAL_TIMEOUT")]
+    pub dial_timeout: Duration,
+    /// Until a command is given up, as 5s or 1m; a number alone is seconds
+    #[arg(long, global = true, default_value = "5s", value_parser = timeout)]
+    #[arg(env = "ETCDCTL_COMMAND_TIMEOUT")]
+    pub command_timeout: Duration,
+    /// Between two looks whether a silent connection still stands
+    #[arg(long, global = true, default_value = "2s", value_parser = timeout, hide = true)]
+    #[arg(env = "ETCDCTL_KEEPALIVE_TIME")]
+    pub keepalive_time: Duration,
+    /// Until a connection that does not answer is given up
+    #[arg(long, global = true, default_value = "6s", value_parser = timeout, hide = true)]
+    #[arg(env = "ETCDCTL_KEEPALIVE_TIMEOUT")]
+    pub keepalive_timeout: Duration,
+    /// Taken from etcdctl and without effect: requests and answers may be of any size
+    #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_REQUEST_BYTES")]
+    pub max_request_bytes: Option<u64>,
+    /// The same
+    #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_RECV_BYTES")]
+    pub max_recv_bytes: Option<u64>,
+    /// false: with certificates, even if none is named
+    #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
+    #[arg(require_equals = true, default_missing_value = "true")]
+    #[arg(env = "ETCDCTL_INSECURE_TRANSPORT", hide = true)]
+    pub insecure_transport: bool,
+    /// Take any certificate: whoever is on the way can read and change everything
+    #[arg(long, global = true, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY")]
+    pub insecure_skip_tls_verify: bool,
+    /// Authorities that a member's certificate may be of
+    #[arg(long, global = true, env = "ETCDCTL_CACERT")]
+    pub cacert: Option<PathBuf>,
+    /// The certificate to show
+    #[arg(long = "cert", global = true, env = "ETCDCTL_CERT", requires = "key_file")]
+    pub cert_file: Option<PathBuf>,
+    #[arg(long = "key", global = true, env = "ETCDCTL_KEY", requires = "cert_file")]
+    pub key_file: Option<PathBuf>,
+    /// Name and password, as name:password; asked for when it is a name alone
+    #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
+    pub user: Option<Secret>,
+    #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
+    pub password: Option<Secret>,
+    /// A token that somebody else has signed, in place of a user
+    #[arg(long, global = true, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
+    pub auth_jwt_token: Option<Secret>,
+    /// The keyspace to ask; without it the one that the endpoint's name stands for, or the default one
+    #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
+    pub keyspace: Option<String>,
+}
+
+impl Default for Connection {
+    /// As if nothing was typed, whatever the environment says.
+    fn default() -> Connection {
+        Connection {
+            endpoints: Vec::new(),
+            discovery_srv: None,
+            discovery_srv_name: None,
+            insecure_discovery: true,
+            dial_timeout: Duration::from_secs(2),
+            command_timeout: Duration::from_secs(5),
+            keepalive_time: Duration::from_secs(2),
+            keepalive_timeout: Duration::from_secs(6),
+            max_request_bytes: None,
+            max_recv_bytes: None,
+            insecure_transport: true,
+            insecure_skip_tls_verify: false,
+            cacert: None,
+            cert_file: None,
+            key_file: None,
+            user: None,
+            password: None,
+            auth_jwt_token: None,
+            keyspace: None,
+        }
+    }
+}
+
+/// What is not to be seen where a connection is printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(pub String);
+
+impl From<String> for Secret {
+    fn from(text: String) -> Secret {
+        Secret(text)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse().ok().map(Duration::from_secs);
+    let time = seconds.or_else(|| nanos(text).map(Duration::from_nanos));
+    time.ok_or_else(|| "say 5s, 1m or 500ms".to_string())
+}
+pub fn timeout(text: &str) -> Result<Duration, String> {
+    time(text).and_then(|time| match time.is_zero() {
+        true => Err("nothing is done in no time".to_string()),
+        false => Ok(time),
+    })
+}
+
+/// A connection on which every request says who asks, and in which keyspace.
+#[derive(Clone)]
+pub struct Asker {
+    channel: Channel,
+    token: Option<HeaderValue>,
+    keyspace: Option<HeaderValue>,
+}
+
+impl Service<Request<Body>> for Asker {
+    type Response = <Channel as Service<Request<Body>>>::Response;
+    type Error = <Channel as Service<Request<Body>>>::Error;
+    type Future = <Channel as Service<Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(cx)
+    }
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(token) = &self.token {
+            request.headers_mut().insert("token", token.clone());
+        }
+        if let Some(keyspace) = &self.keyspace {
+            request.headers_mut().insert(KEYSPACE_HEADER, keyspace.clone());
+        }
+        self.channel.call(request)
+    }
+}
+
+impl Connection {
+    /// All members that are named, by flag or by DNS.
+    pub async fn all(&self) -> Result<Vec<String>, Failure> {
+        let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
+        let service = self.discovery_srv_name.as_deref().unwrap_or("");
+        let mut found = discovery::servers("etcd-client", domain, service).await?;
+        found.retain(|url| self.insecure_discovery || url.scheme().is_secure());
+        Ok(found.iter().map(ToString::to_string).collect())
+    }
+
+    /// Asks at the terminal for a password that was not typed.
+    pub fn ask_password(&mut self, prompt: &str) -> Result<(), Failure> {
+        let is_missing = self.user.as_ref().is_some_and(|Secret(user)| !user.contains(':'));
+        if is_missing && self.password.is_none() && self.auth_jwt_token.is_none() {
+            self.password = Some(Secret(rpassword::prompt_password(prompt)?));
+        }
+        Ok(())
+    }
+
+    /// One member, for answers that come within the command's time.
+    pub async fn channel(&self, endpoint: &str) -> Result<Asker, Failure> {
+        self.first_of(&[endpoint.to_string()], Some(self.command_timeout)).await
+    }
+
+    /// Some member, for answers that come within the command's time.
+    pub async fn any(&self) -> Result<Asker, Failure> {
+        self.first_of(&self.all().await?, Some(self.command_timeout)).await
+    }
+
+    /// Some member, for answers that go on or take long: watches, locks.
+    pub async fn any_stream(&self) -> Result<Asker, Failure> {
+        self.first_of(&self.all().await?, None).await
+    }
+
+    /// One member, for answers that go on or take long: snapshots.
+    pub async fn stream_channel(&self, endpoint: &str) -> Result<Asker, Failure> {
+        self.first_of(&[endpoint.to_string()], None).await
+    }
+
+    /// Whoever answers first. Goes on asking until the command's time is over: members that have just been
+    /// started take a moment.
+    async fn first_of(
+        &self,
+        endpoints: &[String],
+        answers_within: Option<Duration>,
+    ) -> Result<Asker, Failure> {
+        let until = Instant::now() + self.command_timeout;
+        loop {
+            let mut attempts = JoinSet::new();
+            for endpoint in endpoints {
+                let (place, connect) = self.dialer(endpoint, Port::Clients)?;
+                let place = answers_within.into_iter().fold(place, Endpoint::timeout);
+                attempts.spawn(async move { place.connect_with_connector(connect).await });
+            }
+            let mut why = "no endpoint is given".to_string();
+            while let Some(attempt) = attempts.join_next().await {
+                match attempt.map_err(|error| error.to_string())? {
+                    Ok(channel) => return self.signed_in(channel).await,
+                    Err(error) => why = reason(&error),
+                }
+            }
+            if Instant::now() + RETRY >= until || endpoints.is_empty() {
+                return Err(format!("context deadline exceeded ({why})").into());
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn signed_in(&self, channel: Channel) -> Result<Asker, Failure> {
+        let value = |text: &str| HeaderValue::from_str(text).map_err(|error| error.to_string());
+        let keyspace = self.keyspace.as_deref().map(value).transpose()?;
+        let asker = Asker { channel, token: None, keyspace };
+        let token = |text: &str| Ok(Asker { token: Some(value(text)?), ..asker.clone() });
+        if let Some(Secret(signed)) = &self.auth_jwt_token {
+            return token(signed);
+        }
+        let Some(Secret(user)) = &self.user else { return Ok(asker) };
+        let (name, password) = match (&self.password, user.split_once(':')) {
+            (Some(Secret(password)), _) => (user.clone(), password.clone()),
+            (None, Some((name, password))) => (name.to_string(), password.to_string()),
+            (None, None) => (user.clone(), String::new()),
+        };
+        let asked = pb::AuthenticateRequest { name, password };
+        match AuthClient::new(asker.clone()).authenticate(asked).await {
+            Ok(told) => token(&told.into_inner().token),
+            // Users do not count yet.
+            Err(status) if status.message().contains("authentication is not enabled") => Ok(asker),
+            Err(status) => Err(Failure::new(BAD_CONNECTION, text(status))),
+        }
+    }
+
+    /// How to get to an endpoint.
+    fn dialer(&self, endpoint: &str, port: Port) -> Result<(Endpoint, Connect), Failure> {
+        let is_secure =
+            self.cacert.is_some() || self.cert_file.is_some() || !self.insecure_transport;
+        let url = match endpoint.contains("://") {
+            true => endpoint.to_string(),
+            false => format!("{}://{endpoint}", if is_secure { "https" } else { "http" }),
+        };
+        let url = Url::parse(&url)?;
+        let side = url.scheme().is_secure().then(|| self.side(port)).transpose()?;
+        let place = match url.scheme().is_unix() {
+            true => Place::Unix(url.host().to_string()),
+            false => Place::Tcp(url.authority()),
+        };
+        let host = match (&self.discovery_srv, url.scheme().is_unix()) {
+            (Some(domain), _) => domain.clone(),
+            (None, true) => "localhost".to_string(),
+            (None, false) => url.host().to_string(),
+        };
+        // What stands here is only said, not dialed.
+        let made = Endpoint::from_shared(format!("http://{}", url.host()));
+        let made = made
+            .map_err(|error| error.to_string())?
+            .http2_keep_alive_interval(self.keepalive_time)
+            .keep_alive_timeout(self.keepalive_timeout);
+        // None at all is as long as the command may take.
+        let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
+        let made = made.connect_timeout(limit.unwrap_or(self.command_timeout));
+        Ok((made, Connect { place, host, side }))
+    }
+
+    fn side(&self, port: Port) -> Result<Arc<Side>, String> {
+        let options = TlsOptions {
+            trusted_ca_file: self.cacert.clone(),
+            client_cert_file: self.cert_file.clone(),
+            client_key_file: self.key_file.clone(),
+            // As between members that made their certificates themselves.
+            auto: self.insecure_skip_tls_verify,
+            ..TlsOptions::default()
+        };
+        Side::open(&options, port)
+    }
+
+    /// A page that a member has for people and monitors.
+    pub async fn page(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
+        // A port of peers is one where nobody speaks of HTTP/2.
+        let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
+        let host = connect.host.clone();
+        let read = async {
+            let mut stream = connect.call(Uri::default()).await?.into_inner();
+            let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
+            stream.write_all(request.as_bytes()).await?;
+            let mut text = String::new();
+            stream.take(PAGE_BYTES_MAX).read_to_string(&mut text).await?;
+            Ok::<String, io::Error>(text)
+        };
+        let page = tokio::time::timeout(self.command_timeout, read).await;
+        let page = page.map_err(|_| "context deadline exceeded".to_string())??;
+        let (head, body) = page.split_once("\r\n\r\n").unwrap_or((&page, ""));
+        match head.split(' ').nth(1) {
+            Some("200") => Ok(body.to_string()),
+            _ => Err(format!("{endpoint}{path}: {}", head.lines().next().unwrap_or("")).into()),
+        }
+    }
+}
+
+/// What lies at the bottom of a failure to connect.
+fn reason(error: &dyn std::error::Error) -> String {
+    let mut error = error;
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
+#[derive(Clone)]
+struct Connect {
+    place: Place,
+    /// What the member's certificate must cover.
+    host: String,
+    side: Option<Arc<Side>>,
+}
+
+impl Service<Uri> for Connect {
+    type Response = TokioIo<Stream>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Stream>>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let Connect { place, host, side } = self.clone();
+        Box::pin(async move {
+            let socket = sockets::dial(&place).await?;
+            Ok(TokioIo::new(match side {
+                Some(side) => side.dial(socket, &host).await?,
+                None => Stream::Plain(Ahead::new(socket)),
+            }))
+        })
+    }
+}

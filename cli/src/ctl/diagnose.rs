@@ -1,0 +1,238 @@
+//! `diagnose`: what is wrong with a cluster on one page, each with what helps.
+
+use super::endpoints::alarm_name;
+use super::page::Answer as _;
+use super::survey::Survey;
+use super::{Ctl, Done, Failure};
+use crate::print::human_bytes;
+use clap::Args;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::path::PathBuf;
+
+/// Entries that a member may be behind without anybody minding.
+const LAG_MAX: u64 = 5_000;
+/// What a disk may need for most syncs, in seconds.
+const SYNC_MAX: f64 = 0.05;
+
+#[derive(Args)]
+pub struct Diagnose {
+    /// Also write all that was asked into a file for a bug report (gzip): no keys, no values, no passwords
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+}
+
+impl Diagnose {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let survey = ctl.survey().await;
+        let found = findings(&survey);
+        let mut page = String::new();
+        for (what, help) in &found {
+            writeln!(page, "* {what}\n  {help}").expect("memory takes it");
+        }
+        let members = survey.endpoints.len();
+        match found.len() {
+            0 => say!("{members} members, all is well"),
+            _ => say!("{}", page.trim_end()),
+        }
+        if let Some(file) = &self.report {
+            let out = std::fs::File::create(file)?;
+            let mut out = GzEncoder::new(out, Compression::default());
+            writeln!(out, "{page}")?;
+            for member in &survey.members {
+                writeln!(out, "{}", member.json())?;
+            }
+            for told in &survey.endpoints {
+                let status = told.status.as_ref().map_or_else(Clone::clone, |status| status.json());
+                write!(out, "\n== {}\n{status}\n{}", told.endpoint, told.metrics)?;
+            }
+            out.finish()?.sync_data()?;
+            say!("written to {}", file.display());
+        }
+        if found.is_empty() { Ok(()) } else { Err(Failure::silent(1)) }
+    }
+}
+
+/// What is wrong, and what helps.
+fn findings(survey: &Survey) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    let mut say = |what: String, help: &str| found.push((what, help.to_string()));
+    let answers =
+        || survey.endpoints.iter().filter_map(|told| Some((told, told.status.as_ref().ok()?)));
+
+    for told in &survey.endpoints {
+        if let Err(why) = &told.status {
+            say(
+                format!("{} does not answer: {why}", told.endpoint),
+                "look whether it is reached from here, whether its process runs, and what its log says last",
+            );
+        }
+    }
+    let voters = survey.members.iter().filter(|member| !member.is_learner).count();
+    let away = voters.saturating_sub(answers().filter(|(_, status)| !status.is_learner).count());
+    // Members may be there for each other that are not reached from here.
+    let is_led = answers().any(|(_, status)| status.leader != 0);
+    if away * 2 >= voters && voters > 0 && !is_led {
+        say(
+            format!("{away} of {voters} voting members are away: nothing can be written"),
+            "bring one back; if they are lost for good: docs/recovery/majority.md",
+        );
+    }
+    let clusters: BTreeSet<u64> =
+        answers().filter_map(|(_, status)| status.header.map(|header| header.cluster_id)).collect();
+    if clusters.len() > 1 {
+        let ids: Vec<String> = clusters.iter().map(|id| format!("{id:x}")).collect();
+        say(
+            format!("the endpoints are of {} clusters: {}", ids.len(), ids.join(", ")),
+            "a member that was restored or started with another --initial-cluster is a cluster of its own: \
+             empty its data directory and add it again",
+        );
+    }
+    if answers().count() > 0 && !is_led {
+        say(
+            "there is no leader".to_string(),
+            "a majority must be up and reach each other at their peer URLs",
+        );
+    }
+    let versions: BTreeSet<&str> = answers().map(|(_, status)| status.version.as_str()).collect();
+    if versions.len() > 1 {
+        let versions: Vec<&str> = versions.into_iter().collect();
+        say(
+            format!("members run different versions: {}", versions.join(", ")),
+            "fine while you upgrade; finish it soon",
+        );
+    }
+    for member in &survey.members {
+        if member.name.is_empty() {
+            let urls = member.peer_ur_ls.join(",");
+            say(
+                format!("member {:x} ({urls}) was added and never started", member.id),
+                "start it with what `member add` has printed, or take it back: `member remove`",
+            );
+        }
+    }
+    if voters > 0 && voters.is_multiple_of(2) {
+        say(
+            format!("{voters} voting members bear no more losses than {}", voters - 1),
+            "add one, or remove one",
+        );
+    }
+    let alarms: BTreeSet<(u64, String)> = answers()
+        .flat_map(|(told, _)| &told.alarms)
+        .map(|alarm| (alarm.member_id, alarm_name(alarm.alarm)))
+        .collect();
+    for (member, alarm) in alarms {
+        match alarm.as_str() {
+            "NOSPACE" => say(
+                format!("member {member:x} is full: writes are refused"),
+                "`compaction REVISION`, `defrag`, `alarm disarm`; `du` says what takes the space",
+            ),
+            _ => say(
+                format!("member {member:x} holds other data than the rest ({alarm})"),
+                "replace it: `member remove`, empty its data directory, `member add`",
+            ),
+        }
+    }
+    let alarmed = |line: &str| {
+        let (name, count) =
+            line.strip_prefix("quorate_keyspace_alarms{keyspace=\"")?.split_once("\"} ")?;
+        (count != "0").then(|| name.to_string())
+    };
+    let alarmed: BTreeSet<String> =
+        survey.endpoints.iter().flat_map(|told| told.metrics.lines().filter_map(alarmed)).collect();
+    for keyspace in alarmed {
+        say(
+            format!("keyspace {keyspace} has an alarm: the others go on"),
+            "`--keyspace=NAME alarm list`; if it is full, `keyspace quota` gives it more",
+        );
+    }
+    let newest = answers().map(|(_, status)| status.raft_index).max().unwrap_or(0);
+    for (told, status) in answers() {
+        let endpoint = &told.endpoint;
+        let [used, quota] =
+            [status.db_size_in_use, status.db_size_quota].map(|bytes| bytes.unsigned_abs());
+        if quota > 0 && used > quota / 5 * 4 {
+            let (used, quota) = (human_bytes(used), human_bytes(quota));
+            say(
+                format!("{endpoint} holds {used} of {quota}"),
+                "compact (--auto-compaction-retention does it by itself), or raise --quota-backend-bytes",
+            );
+        }
+        let behind = newest.saturating_sub(status.raft_applied_index);
+        if behind > LAG_MAX {
+            say(
+                format!("{endpoint} is {behind} entries behind"),
+                "its disk, processor or network is slower than the others'",
+            );
+        }
+        if let Some(p99) = told.p99("etcd_disk_wal_fsync_duration_seconds", None)
+            && p99 > SYNC_MAX
+        {
+            say(
+                format!("{endpoint}: one sync in a hundred takes {:.0} ms or more", p99 * 1e3),
+                "give the member a disk of its own, an SSD",
+            );
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ctl::survey::Told;
+    use quorate::api::proto::etcdserverpb as pb;
+    use std::time::Instant;
+
+    fn told(cluster_id: u64, status: pb::StatusResponse) -> Told {
+        let header = Some(pb::ResponseHeader { cluster_id, member_id: 1, ..Default::default() });
+        let status = Ok(pb::StatusResponse { header, ..status });
+        Told { endpoint: "a:1".into(), status, alarms: Vec::new(), metrics: String::new() }
+    }
+
+    #[test]
+    fn what_is_wrong_is_said_with_its_cure() {
+        let member = |id, name: &str| pb::Member { id, name: name.into(), ..Default::default() };
+        let well = |endpoints| Survey {
+            at: Instant::now(),
+            members: vec![member(1, "a"), member(2, "b"), member(3, "c")],
+            endpoints,
+        };
+        let status = || pb::StatusResponse { leader: 1, ..Default::default() };
+        assert_eq!(findings(&well(vec![told(7, status())])), []);
+        let mut survey = well(vec![
+            told(7, status()),
+            told(8, pb::StatusResponse { db_size_in_use: 9, db_size_quota: 10, ..status() }),
+        ]);
+        survey.members.push(member(4, ""));
+        let away = Err("connection refused".to_string());
+        let dead = |endpoint: &str| Told {
+            endpoint: endpoint.into(),
+            status: away.clone(),
+            alarms: Vec::new(),
+            metrics: String::new(),
+        };
+        survey.endpoints.extend([dead("b:1"), dead("c:1")]);
+        let found: Vec<String> = findings(&survey).into_iter().map(|(what, _)| what).collect();
+        let texts = [
+            "b:1 does not answer: connection refused",
+            "c:1 does not answer",
+            "the endpoints are of 2 clusters: 7, 8",
+            "member 4 () was added and never started",
+            "4 voting members bear no more losses than 3",
+            "a:1 holds 9 B of 10 B",
+        ];
+        assert_eq!(found.len(), texts.len(), "{found:?}");
+        for (found, text) in found.iter().zip(texts) {
+            assert!(found.contains(text), "{found}");
+        }
+        // Who answers knows no leader.
+        survey.endpoints.retain(|told| told.status.is_err());
+        survey.endpoints.push(told(7, pb::StatusResponse::default()));
+        let found = findings(&survey);
+        assert!(found.iter().any(|(what, _)| what.starts_with("3 of 4 voting members are away")));
+    }
+}

@@ -1,0 +1,379 @@
+//! `get`, `put`, `del` and `compaction`.
+
+use super::kubernetes::Form;
+use super::page::Forms;
+use super::{Asker, Ctl, Done, Failure, Typing, UNSUPPORTED, lease_id, number, prefix_end};
+use crate::go_text;
+use bytes::Bytes;
+use clap::Args;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::api::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use std::io::Read as _;
+use std::time::Duration;
+use tonic::{Response, Status};
+
+/// How long a deletion of a range that was not asked for by its flag can still be stopped.
+const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
+
+#[derive(Args)]
+pub struct Get {
+    /// A key, and the end of a range if there is one
+    #[arg(value_name = "KEY [END]")]
+    args: Vec<Typing>,
+    /// l: as new as the cluster is; s: as new as the member that answers
+    #[arg(long, default_value = "l")]
+    consistency: String,
+    /// ASCEND or DESCEND
+    #[arg(long, default_value = "", hide_default_value = true)]
+    order: String,
+    /// CREATE, KEY, MODIFY, VALUE or VERSION
+    #[arg(long, default_value = "", hide_default_value = true)]
+    sort_by: String,
+    /// At most so many keys
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    limit: i64,
+    /// All keys that begin with KEY
+    #[arg(long)]
+    prefix: bool,
+    /// All keys from KEY on
+    #[arg(long)]
+    from_key: bool,
+    /// As it was at this revision
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    rev: i64,
+    /// Without the values
+    #[arg(long)]
+    keys_only: bool,
+    /// How many there are (with -w fields)
+    #[arg(long)]
+    count_only: bool,
+    /// Without the keys
+    #[arg(long)]
+    print_value_only: bool,
+    /// Only the values, in a form that people read; objects of Kubernetes' too
+    #[arg(long = "as", value_name = "FORM", conflicts_with_all = ["keys_only", "count_only"])]
+    form: Option<Form>,
+    /// Only what was created at this revision or later
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    min_create_rev: i64,
+    /// Only what was created at this revision or earlier
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    max_create_rev: i64,
+    /// Only what was changed at this revision or later
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    min_mod_rev: i64,
+    /// Only what was changed at this revision or earlier
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    max_mod_rev: i64,
+}
+
+#[derive(Args)]
+pub struct Put {
+    /// A key and its value, which is read from standard input when it is left out
+    #[arg(value_name = "KEY [VALUE]")]
+    args: Vec<Typing>,
+    /// The lease that it ends with, in hexadecimal
+    #[arg(long, default_value = "0", hide_default_value = true)]
+    lease: String,
+    /// Print the pair that was there before
+    #[arg(long)]
+    prev_kv: bool,
+    /// Leave the value as it is
+    #[arg(long)]
+    ignore_value: bool,
+    /// Leave the lease as it is
+    #[arg(long)]
+    ignore_lease: bool,
+}
+
+#[derive(Args)]
+pub struct Del {
+    /// A key, and the end of a range if there is one
+    #[arg(value_name = "KEY [END]")]
+    args: Vec<Typing>,
+    /// All keys that begin with KEY
+    #[arg(long)]
+    prefix: bool,
+    /// All keys from KEY on
+    #[arg(long)]
+    from_key: bool,
+    /// Yes, the whole range from KEY to END: do not wait for second thoughts
+    #[arg(long)]
+    range: bool,
+    /// Print the pairs that were there before
+    #[arg(long)]
+    prev_kv: bool,
+}
+
+#[derive(Args)]
+pub struct Compaction {
+    #[arg(value_name = "REVISION")]
+    args: Vec<String>,
+    /// Wait until it is done
+    #[arg(long)]
+    physical: bool,
+}
+
+/// The range that keys and flags name: its first key, and its end as requests spell it.
+pub fn range(args: &[Typing], prefix: bool, from_key: bool) -> Result<(Bytes, Bytes), Failure> {
+    if prefix && from_key {
+        let why = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
+        return Err(Failure::usage(why));
+    }
+    let (key, end) = (args[0].0.clone(), args.get(1));
+    if (prefix || from_key) && end.is_some() {
+        return Err(Failure::usage(
+            "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
+        ));
+    }
+    let end = match (end, prefix && !key.is_empty()) {
+        (Some(end), _) => end.0.clone(),
+        (None, true) => prefix_end(&key),
+        (None, false) if prefix || from_key => vec![0],
+        (None, false) => Vec::new(),
+    };
+    // No key is empty.
+    let key = if key.is_empty() && (prefix || from_key) { vec![0] } else { key };
+    Ok((key.into(), end.into()))
+}
+
+/// `l` or `s`.
+pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
+    match consistency {
+        "l" => Ok(false),
+        "s" => Ok(true),
+        other => {
+            let why = format!("unknown consistency flag {}", go_text::quote(other.as_bytes()));
+            Err(Failure::new(UNSUPPORTED, why))
+        }
+    }
+}
+
+impl Get {
+    pub fn request(&self) -> Result<pb::RangeRequest, Failure> {
+        if self.args.is_empty() {
+            return Err(Failure::usage(
+                "get command needs one argument as key and an optional argument as range_end",
+            ));
+        }
+        if self.keys_only && self.count_only {
+            return Err(Failure::usage(
+                "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
+            ));
+        }
+        for (what, min, max) in [
+            ("CreateRev", self.min_create_rev, self.max_create_rev),
+            ("ModRev", self.min_mod_rev, self.max_mod_rev),
+        ] {
+            if max > 0 && min > max {
+                let why = format!("getMin{what}(={min}) > getMax{what}(={max})");
+                return Err(Failure::new(UNSUPPORTED, why));
+            }
+        }
+        let bad = |what, given: &str| Failure::new(UNSUPPORTED, format!("bad sort {what} {given}"));
+        let sort_order = match self.order.to_uppercase().as_str() {
+            "" => SortOrder::None,
+            "ASCEND" => SortOrder::Ascend,
+            "DESCEND" => SortOrder::Descend,
+            _ => return Err(bad("order", &self.order)),
+        };
+        let sort_target = match self.sort_by.to_uppercase().as_str() {
+            "" | "KEY" => SortTarget::Key,
+            "CREATE" => SortTarget::Create,
+            "MODIFY" => SortTarget::Mod,
+            "VALUE" => SortTarget::Value,
+            "VERSION" => SortTarget::Version,
+            _ => return Err(bad("target", &self.sort_by)),
+        };
+        let (key, range_end) = range(&self.args, self.prefix, self.from_key)?;
+        Ok(pb::RangeRequest {
+            key,
+            range_end,
+            limit: self.limit,
+            revision: self.rev.max(0),
+            sort_order: sort_order as i32,
+            sort_target: sort_target as i32,
+            serializable: is_serializable(&self.consistency)?,
+            keys_only: self.keys_only,
+            count_only: self.count_only,
+            min_mod_revision: self.min_mod_rev,
+            max_mod_revision: self.max_mod_rev,
+            min_create_revision: self.min_create_rev,
+            max_create_revision: self.max_create_rev,
+        })
+    }
+
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let request = self.request()?;
+        if self.count_only && ctl.write_out != "fields" {
+            return Err(Failure::usage("--count-only is only for `--write-out=fields`"));
+        }
+        if self.print_value_only && ctl.write_out != "simple" {
+            return Err(Failure::usage("print-value-only is only for `--write-out=simple`"));
+        }
+        let reply = ctl.ask(request, async |kv, asked| kv.range(asked).await).await?.into_inner();
+        if let Some(form) = self.form {
+            return form.print(&reply.kvs);
+        }
+        ctl.print(&Forms {
+            fields: Some(&|page| page.range_fields(&reply)),
+            ..Forms::of(&reply, &|page| match self.print_value_only {
+                true => reply.kvs.iter().for_each(|kv| page.bytes(&kv.value)),
+                false => page.range(&reply),
+            })
+        })
+    }
+}
+
+impl Put {
+    /// `value` is where one comes from that was not typed.
+    pub fn request(
+        &self,
+        value: impl FnOnce() -> std::io::Result<Vec<u8>>,
+    ) -> Result<pb::PutRequest, Failure> {
+        let usage =
+            || Failure::usage("put command needs 1 argument and input from stdin or 2 arguments");
+        let Some(key) = self.args.first() else { return Err(usage()) };
+        if self.ignore_value && self.args.len() > 1 {
+            return Err(Failure::usage(
+                "put command needs only 1 argument when 'ignore-value' is set",
+            ));
+        }
+        let value = match self.args.get(1) {
+            _ if self.ignore_value => Vec::new(),
+            Some(value) => value.0.clone(),
+            None => value().ok().filter(|value| !value.is_empty()).ok_or_else(usage)?,
+        };
+        let lease = lease_id(&self.lease).map_err(|error| {
+            Failure::usage(format!("bad lease ID ({error}), expecting ID in Hex"))
+        })?;
+        Ok(pb::PutRequest {
+            key: key.0.clone().into(),
+            value: value.into(),
+            lease,
+            prev_kv: self.prev_kv,
+            ignore_value: self.ignore_value,
+            ignore_lease: self.ignore_lease,
+        })
+    }
+
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let request = self.request(|| {
+            let mut bytes = Vec::new();
+            std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+        })?;
+        let reply = ctl.ask(request, async |kv, asked| kv.put(asked).await).await?.into_inner();
+        ctl.print(&Forms {
+            fields: Some(&|page| page.put_fields(&reply)),
+            ..Forms::of(&reply, &|page| page.put(&reply))
+        })
+    }
+}
+
+impl Del {
+    pub fn request(&self) -> Result<pb::DeleteRangeRequest, Failure> {
+        if self.args.is_empty() || self.args.len() > 2 {
+            return Err(Failure::usage(
+                "del command needs one argument as key and an optional argument as range_end",
+            ));
+        }
+        let (key, range_end) = range(&self.args, self.prefix, self.from_key)?;
+        Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv })
+    }
+
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let request = self.request()?;
+        if let [first, end] = &self.args[..]
+            && !self.range
+        {
+            let [first, end] = [first, end].map(|key| go_text::quote(&key.0));
+            eprintln!(
+                "Warning: Keys between {first} and {end} will be deleted. Please interrupt the command \
+                 within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
+            );
+            tokio::time::sleep(SECOND_THOUGHTS).await;
+        }
+        let reply =
+            ctl.ask(request, async |kv, asked| kv.delete_range(asked).await).await?.into_inner();
+        ctl.print(&Forms {
+            fields: Some(&|page| page.deletion_fields(&reply)),
+            ..Forms::of(&reply, &|page| page.deletion(&reply))
+        })
+    }
+}
+
+impl Compaction {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let [revision] = &self.args[..] else {
+            return Err(Failure::usage("compaction command needs 1 argument"));
+        };
+        let revision = number(revision)?;
+        let request = pb::CompactionRequest { revision, physical: self.physical };
+        ctl.ask(request, async |kv, asked| kv.compact(asked).await).await?;
+        say!("compacted revision {revision}");
+        Ok(())
+    }
+}
+
+/// All keys with a prefix, some at a time, as they are at one revision.
+pub struct Pages {
+    client: KvClient<Asker>,
+    next: Option<pb::RangeRequest>,
+    /// 0 before the first page.
+    pub revision: i64,
+}
+
+/// Keys on a page.
+const PAGE: i64 = 1_000;
+
+impl Pages {
+    pub async fn new(ctl: &Ctl, prefix: &str) -> Result<Pages, Failure> {
+        let (key, range_end) = range(&[prefix.to_string().into()], true, false)?;
+        let next = Some(pb::RangeRequest { key, range_end, limit: PAGE, ..Default::default() });
+        Ok(Pages { client: ctl.kv().await?, next, revision: 0 })
+    }
+
+    pub async fn next(&mut self) -> Result<Option<pb::RangeResponse>, Failure> {
+        let Some(request) = self.next.take() else { return Ok(None) };
+        let page = self.client.range(request.clone()).await?.into_inner();
+        if self.revision == 0 {
+            self.revision = page.header.unwrap_or_default().revision;
+        }
+        if let (true, Some(last)) = (page.more, page.kvs.last()) {
+            let key = [&last.key[..], &[0]].concat().into();
+            self.next = Some(pb::RangeRequest { key, revision: self.revision, ..request });
+        }
+        Ok(Some(page))
+    }
+}
+
+/// How often a request is made anew because users have changed while it was on its way.
+const ATTEMPTS: usize = 5;
+
+impl Ctl {
+    /// Asks, and signs in once more if the member wants that: then nothing was done.
+    pub async fn ask<Q: Clone, A>(
+        &self,
+        request: Q,
+        ask: impl AsyncFn(&mut KvClient<Asker>, Q) -> Result<Response<A>, Status>,
+    ) -> Result<Response<A>, Failure> {
+        let mut attempts = 1;
+        loop {
+            let refused = match ask(&mut self.kv().await?, request.clone()).await {
+                Ok(answer) => return Ok(answer),
+                Err(status) => status,
+            };
+            let stale = ["revision of auth store is old", "invalid auth token"];
+            let is_stale = stale.iter().any(|text| refused.message().ends_with(text));
+            if !is_stale || attempts == ATTEMPTS {
+                return Err(refused.into());
+            }
+            attempts += 1;
+        }
+    }
+
+    pub async fn kv(&self) -> Result<KvClient<Asker>, Failure> {
+        Ok(KvClient::new(self.member().await?))
+    }
+}

@@ -1,0 +1,310 @@
+//! `quoratectl keyspace`: etcdctl has nothing like it.
+
+mod copy;
+mod places;
+
+use super::connect::{Asker, Connection};
+use super::page::{Answer, Forms, Page, Table};
+use super::{Ctl, Done, Failure, auth, snapshot};
+use clap::Subcommand;
+use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::api::proto::etcdserverpb::{AuthUserAddRequest, MemberListRequest};
+use quorate::api::proto::quorate as pb;
+use quorate::api::proto::quorate::KeyspacePhase as Phase;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::types::auth::ROOT;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+#[derive(Subcommand)]
+pub enum Keyspace {
+    /// Make a keyspace, or find that it is there
+    Create {
+        /// Up to 63 of a-z, 0-9 and inner hyphens
+        name: String,
+        /// What it may take on each member, as 500MB or 2GiB; 0 is all there is
+        #[arg(long, default_value = "0", value_parser = bytes)]
+        quota: u64,
+        /// On so many members, and then in their snapshots alone; 0 is on all, for good
+        #[arg(long, default_value_t = 0)]
+        copies: u64,
+        /// Switch users on in it, and print what its first one needs: variables for etcdctl
+        #[arg(long)]
+        owner: bool,
+    },
+    /// Print all keyspaces besides the default one, or one
+    List { name: Option<String> },
+    /// Change what a keyspace may take; a full one takes writes again some seconds after
+    Quota {
+        name: String,
+        /// As 500MB or 2GiB; 0 is all there is
+        #[arg(value_parser = bytes)]
+        quota: u64,
+    },
+    /// Change what else it may have and do; what is not named stays, and 0 is no limit
+    Limit {
+        name: String,
+        /// Those that are there can still be written
+        #[arg(long)]
+        keys: Option<u64>,
+        #[arg(long)]
+        leases: Option<u64>,
+        /// On each member
+        #[arg(long)]
+        watchers: Option<u64>,
+        /// On each member; who is faster waits, for a second at most
+        #[arg(long)]
+        requests_per_second: Option<u64>,
+        /// Written and sent by each member, as 20MB
+        #[arg(long, value_parser = bytes)]
+        bytes_per_second: Option<u64>,
+    },
+    /// Write a snapshot of one, which etcd takes too, without being one of its users
+    Export { name: String, file: PathBuf },
+    /// Make a keyspace of a snapshot, Quorate's or etcd's, with its revisions, leases and users
+    Restore {
+        #[command(flatten)]
+        new: copy::New,
+        file: PathBuf,
+        /// Which one, of a snapshot that has all keyspaces of a cluster
+        #[arg(long, default_value = "default")]
+        from: String,
+    },
+    /// Make a keyspace that is a copy of another, by way of a temporary file
+    Clone {
+        source: String,
+        #[command(flatten)]
+        new: copy::New,
+    },
+    /// Refuse its clients, and keep everything as it is, also what was deleted
+    Suspend { name: String },
+    /// Serve its clients again, also after `delete` while there is time
+    Resume { name: String },
+    /// Refuse its clients, and remove it for good after a day
+    Delete {
+        name: String,
+        /// Without the day in which it can be called back
+        #[arg(long)]
+        now: bool,
+    },
+    #[command(flatten)]
+    Places(places::Places),
+}
+
+/// A size as people write it: `K` is 1000 and `Ki` 1024, a `B` at the end is nothing.
+fn bytes(text: &str) -> Result<u64, String> {
+    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(digits);
+    let unit = unit.trim().to_ascii_lowercase();
+    let unit = unit.strip_suffix('b').unwrap_or(&unit);
+    let scale = match unit {
+        "" => Some(1),
+        "k" => Some(1000),
+        "ki" => Some(1 << 10),
+        "m" => Some(1_000_000),
+        "mi" => Some(1 << 20),
+        "g" => Some(1_000_000_000),
+        "gi" => Some(1 << 30),
+        _ => None,
+    };
+    let size = scale.and_then(|scale: u64| number.parse::<u64>().ok()?.checked_mul(scale));
+    size.ok_or_else(|| "say 500MB, 2GiB or a number of bytes".to_string())
+}
+
+impl Keyspace {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let mut client = KeyspacesClient::new(ctl.member().await?);
+        match self {
+            Keyspace::Places(places) => places.run(ctl, client).await,
+            Keyspace::Create { name, quota, copies, owner } => {
+                let list = pb::KeyspaceListRequest { name: name.clone() };
+                if *owner && client.list(list).await.is_ok() {
+                    return Err(
+                        format!("{name} is there already: its users are its own affair").into()
+                    );
+                }
+                let request = pb::KeyspaceCreateRequest {
+                    name: name.clone(),
+                    quota_bytes: *quota,
+                    to_load: false,
+                    copies: *copies,
+                };
+                let made = client.create(request).await?.into_inner();
+                if *owner { own(ctl, name).await } else { one(ctl, &made) }
+            }
+            Keyspace::List { name } => {
+                let request = pb::KeyspaceListRequest { name: name.clone().unwrap_or_default() };
+                let reply = client.list(request).await?.into_inner();
+                all(ctl, &reply, &reply.keyspaces)
+            }
+            Keyspace::Quota { name, quota } => change(ctl, client, name, Some(*quota), None).await,
+            &Keyspace::Limit {
+                ref name,
+                keys,
+                leases,
+                watchers,
+                requests_per_second,
+                bytes_per_second,
+            } => {
+                let limits = Some(pb::KeyspaceLimits {
+                    keys,
+                    leases,
+                    watchers,
+                    requests_per_second,
+                    bytes_per_second,
+                });
+                let request =
+                    pb::KeyspaceChangeRequest { name: name.clone(), limits, ..Default::default() };
+                one(ctl, &client.change(request).await?.into_inner())
+            }
+            Keyspace::Export { name, file } => snapshot::save(ctl, Some(name), file).await,
+            Keyspace::Restore { new, file, from } => new.restore(ctl, file, from).await,
+            Keyspace::Clone { source, new } => new.clone_of(ctl, source).await,
+            Keyspace::Suspend { name } => {
+                change(ctl, client, name, None, Some(Phase::Suspended)).await
+            }
+            Keyspace::Resume { name } => {
+                change(ctl, client, name, None, Some(Phase::Serving)).await
+            }
+            Keyspace::Delete { name, now } => {
+                let request = pb::KeyspaceDeleteRequest { name: name.clone(), now: *now };
+                let reply = client.delete(request).await?.into_inner();
+                let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
+                let how = match *now
+                    || left.is_err_and(|status| status.code() == tonic::Code::NotFound)
+                {
+                    true => "is gone",
+                    false => "is deleted; `keyspace resume` calls it back within a day",
+                };
+                let line = |page: &mut Page| page.line(format_args!("Keyspace {name} {how}"));
+                ctl.print(&Forms::of(&reply, &line))
+            }
+        }
+    }
+}
+
+/// Gives a new keyspace its first user, and says how one gets in as that.
+async fn own(ctl: &Ctl, name: &str) -> Done {
+    let mut random = [0; 16];
+    SystemRandom::new().fill(&mut random).map_err(|_| "no random bytes".to_string())?;
+    let password = format!("{:032x}", u128::from_be_bytes(random));
+    let within = Connection {
+        keyspace: Some(name.to_string()),
+        user: None,
+        password: None,
+        auth_jwt_token: None,
+        ..ctl.connection.clone()
+    };
+    let asker = within.any().await?;
+    let members =
+        ClusterClient::new(asker.clone()).member_list(MemberListRequest::default()).await?;
+    let urls = members.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls);
+    let endpoints: BTreeSet<String> = urls.collect();
+    let mut users = AuthClient::new(asker);
+    let root = AuthUserAddRequest {
+        name: ROOT.to_string(),
+        password: password.clone(),
+        ..AuthUserAddRequest::default()
+    };
+    users.user_add(root).await?;
+    auth::enable(&mut users).await?;
+    say!("QUORATE_KEYSPACE={name}");
+    match endpoints.is_empty() {
+        // Clients that are not ours would end in the default keyspace.
+        true => say!(
+            "# No host name leads to it (--keyspace-domain): for quorate ctl alone, with --endpoints"
+        ),
+        false => say!("ETCDCTL_ENDPOINTS={}", endpoints.into_iter().collect::<Vec<_>>().join(",")),
+    }
+    say!("ETCDCTL_USER={ROOT}");
+    say!("ETCDCTL_PASSWORD={password}");
+    Ok(())
+}
+
+async fn change(
+    ctl: &Ctl,
+    mut client: KeyspacesClient<Asker>,
+    name: &str,
+    quota_bytes: Option<u64>,
+    phase: Option<Phase>,
+) -> Done {
+    let phase = phase.map(|phase| phase as i32);
+    let request = pb::KeyspaceChangeRequest {
+        name: name.to_string(),
+        quota_bytes,
+        phase,
+        ..Default::default()
+    };
+    one(ctl, &client.change(request).await.map_err(Failure::from)?.into_inner())
+}
+
+/// By the names of their flags.
+fn limits(of: pb::KeyspaceLimits) -> String {
+    let all = [
+        ("keys", of.keys),
+        ("leases", of.leases),
+        ("watchers", of.watchers),
+        ("requests-per-second", of.requests_per_second),
+        ("bytes-per-second", of.bytes_per_second),
+    ];
+    let set: Vec<String> =
+        all.into_iter().filter_map(|(name, most)| Some(format!("{name}={}", most?))).collect();
+    if set.is_empty() { "-".to_string() } else { set.join(" ") }
+}
+
+fn one(ctl: &Ctl, keyspace: &pb::Keyspace) -> Done {
+    all(ctl, keyspace, std::slice::from_ref(keyspace))
+}
+
+fn all(ctl: &Ctl, reply: &dyn Answer, keyspaces: &[pb::Keyspace]) -> Done {
+    let row = |keyspace: &pb::Keyspace| {
+        let quota = match keyspace.quota_bytes {
+            0 => "-".to_string(),
+            bytes => bytes.to_string(),
+        };
+        // It is on other members.
+        let known = |figure: String| if keyspace.revision == 0 { "-".to_string() } else { figure };
+        vec![
+            keyspace.name.clone(),
+            keyspace.phase().as_str_name().to_lowercase(),
+            known(keyspace.keys.to_string()),
+            known(keyspace.revision.to_string()),
+            known(keyspace.bytes.to_string()),
+            quota,
+            format!("{:016x}", keyspace.cluster_id),
+            limits(keyspace.limits.unwrap_or_default()),
+        ]
+    };
+    let names = ["NAME", "PHASE", "KEYS", "REVISION", "BYTES", "QUOTA", "CLUSTER ID", "LIMITS"];
+    print_table(ctl, reply, &(&names, keyspaces.iter().map(row).collect()))
+}
+
+fn print_table(ctl: &Ctl, reply: &dyn Answer, table: &Table<'_>) -> Done {
+    let fields = |page: &mut Page| {
+        for (name, value) in table.1.iter().flat_map(|row| table.0.iter().zip(row)) {
+            page.field(name, value);
+        }
+    };
+    ctl.print(&Forms {
+        fields: Some(&fields),
+        table: Some(table),
+        ..Forms::of(reply, &|page| page.rows(table))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes() {
+        for (text, size) in [("0", 0), ("500MB", 500_000_000), ("2GiB", 2 << 30), ("1k", 1000)] {
+            assert_eq!(bytes(text), Ok(size), "{text}");
+        }
+        for bad in ["", "GB", "1x", "-1", "1.5G", "99999999TiB"] {
+            assert!(bytes(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Values as people read them: JSON, YAML, and the objects that a kube-apiserver keeps as protobuf.
+//!
+//! `kubernetes/schema.json.gz` has the fields of Kubernetes' types; tests/kubernetes/schema makes it, and the
+//! vectors of the test below, from Kubernetes itself. Fields that are younger than it are left out.
+
+use super::Done;
+use base64::Engine as _;
+use clap::ValueEnum;
+use flate2::read::GzDecoder;
+use prost::encoding::{WireType, decode_key, decode_varint};
+use quorate::api::proto::mvccpb::KeyValue;
+use serde_json::{Map, Value};
+use std::sync::LazyLock;
+use yaml_rust2::{Yaml, YamlEmitter};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Form {
+    Json,
+    Yaml,
+    /// YAML that `kubectl apply` takes: without what the cluster has added
+    Kubernetes,
+}
+
+/// Types may hold themselves; no object does so as often.
+const DEPTH_MAX: usize = 32;
+/// In front of an object that is kept as protobuf, and of what only its API server can read.
+const PROTOBUF: &[u8] = b"k8s\0";
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// What an API server adds to an object's metadata.
+const ADDED: &[&str] = &[
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "generation",
+    "managedFields",
+    "ownerReferences",
+    "resourceVersion",
+    "selfLink",
+    "uid",
+];
+
+static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
+    let packed = &include_bytes!("kubernetes/schema.json.gz")[..];
+    serde_json::from_reader(GzDecoder::new(packed)).expect("a file of ours")
+});
+
+impl Form {
+    pub fn print(self, kvs: &[KeyValue]) -> Done {
+        for kv in kvs {
+            let key = String::from_utf8_lossy(&kv.key);
+            let mut value = read(&kv.value, kv.mod_revision)
+                .map_err(|why| format!("{}: {why}", key.escape_debug()))?;
+            if self == Form::Json {
+                say!("{value:#}");
+                continue;
+            }
+            if self == Form::Kubernetes {
+                let object = value.as_object_mut().filter(|object| object.contains_key("kind"));
+                let object = object.ok_or_else(|| format!("{}: no object", key.escape_debug()))?;
+                object.remove("status");
+                if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+                    metadata.retain(|name, _| !ADDED.contains(&name.as_str()));
+                }
+            }
+            say!("--- # {}\n{}", key.escape_debug(), yaml_text(&value));
+        }
+        Ok(())
+    }
+}
+
+/// What a value says. An object has its revision in it, as an API server shows it.
+fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
+    if value.starts_with(ENCRYPTED) {
+        return Err("it is encrypted: its API server can read it, and nobody else");
+    }
+    let mut value = match value.strip_prefix(PROTOBUF) {
+        Some(kept) => {
+            object(kept).ok_or("an object of a kind, or with a field, that is not known")?
+        }
+        None => match (serde_json::from_slice(value), std::str::from_utf8(value)) {
+            (Ok(value), _) => value,
+            (_, Ok(text)) => Value::from(text),
+            _ => return Err("neither text nor an object of Kubernetes'"),
+        },
+    };
+    if value.get("apiVersion").is_some()
+        && let Some(Value::Object(metadata)) = value.get_mut("metadata")
+    {
+        metadata.insert("resourceVersion".into(), revision.to_string().into());
+    }
+    Ok(value)
+}
+
+/// One field on the wire.
+#[derive(Clone, Copy)]
+enum Part<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+fn parts(mut wire: &[u8]) -> Option<Vec<(u32, Part<'_>)>> {
+    let mut parts = Vec::new();
+    while !wire.is_empty() {
+        let (number, kind) = decode_key(&mut wire).ok()?;
+        let part = match kind {
+            WireType::Varint => Part::Number(decode_varint(&mut wire).ok()?),
+            WireType::SixtyFourBit => {
+                let (bytes, rest) = wire.split_first_chunk()?;
+                wire = rest;
+                Part::Number(u64::from_le_bytes(*bytes))
+            }
+            WireType::LengthDelimited => {
+                let length = usize::try_from(decode_varint(&mut wire).ok()?).ok()?;
+                let (bytes, rest) = wire.split_at_checked(length)?;
+                wire = rest;
+                Part::Bytes(bytes)
+            }
+            _ => return None,
+        };
+        parts.push((number, part));
+    }
+    Some(parts)
+}
+
+/// The last field of a number, as bytes or as a number; empty or 0 if there is none.
+fn bytes_of(wire: &[u8], number: u32) -> Option<&[u8]> {
+    let found = parts(wire)?.into_iter().rfind(|(one, _)| *one == number);
+    match found {
+        Some((_, Part::Bytes(bytes))) => Some(bytes),
+        Some(_) => None,
+        None => Some(&[]),
+    }
+}
+fn number_of(wire: &[u8], number: u32) -> Option<i64> {
+    let found = parts(wire)?.into_iter().rfind(|(one, _)| *one == number);
+    match found {
+        Some((_, Part::Number(value))) => Some(value as i64),
+        Some(_) => None,
+        None => Some(0),
+    }
+}
+
+fn text(bytes: &[u8]) -> Value {
+    Value::from(String::from_utf8_lossy(bytes))
+}
+
+/// An envelope with the object's kind in its first field, and the object in its second.
+fn object(kept: &[u8]) -> Option<Value> {
+    let (who, raw) = (bytes_of(kept, 1)?, bytes_of(kept, 2)?);
+    let (version, kind) = (text(bytes_of(who, 1)?), text(bytes_of(who, 2)?));
+    let at = SCHEMA["kinds"].get(format!("{}/{}", version.as_str()?, kind.as_str()?))?.as_u64()?;
+    let mut object = Map::from_iter([("apiVersion".into(), version), ("kind".into(), kind)]);
+    message(usize::try_from(at).ok()?, raw, &mut object, 0)?;
+    Some(Value::Object(object))
+}
+
+/// Adds the fields of a message of the type in place `at`.
+fn message(at: usize, wire: &[u8], into: &mut Map<String, Value>, depth: usize) -> Option<()> {
+    let fields = SCHEMA["types"][at].as_array().filter(|_| depth < DEPTH_MAX)?;
+    for (number, part) in parts(wire)? {
+        let Some(field) = fields.iter().find(|field| field[0] == number) else { continue };
+        let (name, kind) = (field[1].as_str()?, field[2].as_str()?);
+        if let (true, Part::Bytes(inner)) = (name.is_empty(), part) {
+            message(kind.parse().ok()?, inner, into, depth + 1)?;
+        } else if let Some(kind) = kind.strip_prefix("[]") {
+            let all = into.entry(name).or_insert_with(|| Value::Array(Vec::new()));
+            all.as_array_mut()?.push(value(kind, part, depth)?);
+        } else if let (Some(kind), Part::Bytes(entry)) = (kind.strip_prefix("{}"), part) {
+            let (_, inner) = parts(entry)?.into_iter().find(|(number, _)| *number == 2)?;
+            let all = into.entry(name).or_insert_with(|| Value::Object(Map::new()));
+            let key = String::from_utf8_lossy(bytes_of(entry, 1)?).into_owned();
+            all.as_object_mut()?.insert(key, value(kind, inner, depth)?);
+        } else {
+            let value = value(kind, part, depth)?;
+            let is_zero = value.is_null() || value == "" || value == 0 || value == false;
+            if !(is_zero && field[3] == 1) {
+                into.insert(name.to_string(), value);
+            }
+        }
+    }
+    Some(())
+}
+
+fn value(kind: &str, part: Part<'_>, depth: usize) -> Option<Value> {
+    Some(match (kind, part) {
+        ("s", Part::Bytes(bytes)) => text(bytes),
+        ("i", Part::Number(number)) => Value::from(number as i64),
+        ("b", Part::Number(number)) => Value::from(number != 0),
+        ("d", Part::Number(bits)) => Value::from(f64::from_bits(bits)),
+        ("x", Part::Bytes(bytes)) => {
+            Value::from(base64::engine::general_purpose::STANDARD.encode(bytes))
+        }
+        ("Q", Part::Bytes(quantity)) => text(bytes_of(quantity, 1)?),
+        ("T" | "M", Part::Bytes([])) => Value::Null,
+        ("T" | "M", Part::Bytes(time)) => {
+            let nanos = u32::try_from(number_of(time, 2)?).ok()?;
+            let time = chrono::DateTime::from_timestamp(number_of(time, 1)?, nanos)?;
+            let form = if kind == "T" { "%Y-%m-%dT%H:%M:%SZ" } else { "%Y-%m-%dT%H:%M:%S%.6fZ" };
+            Value::from(time.format(form).to_string())
+        }
+        ("I", Part::Bytes(either)) => match number_of(either, 1)? {
+            0 => Value::from(number_of(either, 2)?),
+            _ => text(bytes_of(either, 3)?),
+        },
+        ("J", Part::Bytes(raw)) => match bytes_of(raw, 1)? {
+            [] => Value::Null,
+            json => serde_json::from_slice(json).ok()?,
+        },
+        ("L", Part::Bytes(list)) => {
+            let items = parts(list)?.into_iter().map(|(_, item)| value("s", item, depth));
+            items.collect::<Option<Vec<Value>>>()?.into()
+        }
+        (at, Part::Bytes(inner)) => {
+            let mut object = Map::new();
+            message(at.parse().ok()?, inner, &mut object, depth + 1)?;
+            Value::Object(object)
+        }
+        _ => return None,
+    })
+}
+
+/// Without the line that begins a document.
+fn yaml_text(value: &Value) -> String {
+    let mut text = String::new();
+    let mut emitter = YamlEmitter::new(&mut text);
+    emitter.dump(&yaml(value)).expect("memory takes it");
+    text.strip_prefix("---").unwrap_or(&text).trim_start().to_string()
+}
+
+fn yaml(value: &Value) -> Yaml {
+    match value {
+        Value::Null => Yaml::Null,
+        Value::Bool(is) => Yaml::Boolean(*is),
+        Value::Number(number) => match number.as_i64() {
+            Some(number) => Yaml::Integer(number),
+            None => Yaml::Real(number.to_string()),
+        },
+        // Older readers take `1_000` and `0b11` for numbers: what begins like one is written in quotes, which
+        // the emitter leaves as they are.
+        Value::String(text)
+            if text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) =>
+        {
+            Yaml::Real(value.to_string())
+        }
+        Value::String(text) => Yaml::String(text.clone()),
+        Value::Array(all) => Yaml::Array(all.iter().map(yaml).collect()),
+        Value::Object(all) => {
+            let pair = |(name, value): (&String, &Value)| (Yaml::String(name.clone()), yaml(value));
+            Yaml::Hash(all.iter().map(pair).collect())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yaml_rust2::YamlLoader;
+
+    fn read_again(value: &Value) -> Value {
+        fn json(yaml: &Yaml) -> Value {
+            match yaml {
+                Yaml::Null => Value::Null,
+                Yaml::Boolean(is) => (*is).into(),
+                Yaml::Integer(number) => (*number).into(),
+                Yaml::String(text) => text.as_str().into(),
+                Yaml::Array(all) => all.iter().map(json).collect(),
+                Yaml::Hash(all) => {
+                    let pair = |(name, value): (&Yaml, &Yaml)| {
+                        (name.as_str().expect("a name").to_string(), json(value))
+                    };
+                    all.iter().map(pair).collect()
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        let text = yaml_text(value);
+        json(&YamlLoader::load_from_str(&text).expect(&text)[0])
+    }
+
+    #[test]
+    fn objects_are_what_an_api_server_shows() {
+        let vectors: Value =
+            serde_json::from_str(include_str!("kubernetes/vectors.json")).expect("a file of ours");
+        for vector in vectors.as_array().expect("a list") {
+            let kept = vector["kept"].as_str().expect("text");
+            let kept = base64::engine::general_purpose::STANDARD.decode(kept).expect("base64");
+            let mut shown = vector["shown"].clone();
+            shown["metadata"]["resourceVersion"] = "7".into();
+            let value = read(&kept, 7).expect("a kind that is known");
+            assert_eq!(value, shown, "{value:#}");
+            assert_eq!(read_again(&value), value);
+            // Whatever has been cut off or changed is read or refused.
+            for end in 0..kept.len() {
+                let _ = read(&kept[..end], 7);
+                let mut other = kept.clone();
+                other[end] ^= 0x55;
+                let _ = read(&other, 7);
+            }
+        }
+    }
+
+    #[test]
+    fn other_values() {
+        assert_eq!(read(b"{\"a\":1}", 7).expect("JSON")["a"], 1);
+        assert_eq!(read(b"two\nlines\n", 7).expect("text"), "two\nlines\n");
+        assert!(read(b"k8s:enc:aescbc:v1:k:x", 7).expect_err("a secret").contains("encrypted"));
+        assert!(read(b"\xff", 7).is_err() && read(b"k8s\0\xff", 7).is_err());
+        for text in ["a: b", "1", "true", "two\nlines\n", "", " x", "- a", "#", "\u{7}", "-1\"x\n"]
+        {
+            assert_eq!(read_again(&Value::from(text)), text);
+        }
+        assert_eq!(yaml_text(&serde_json::json!({ "a": "1_000" })), "a: \"1_000\"");
+    }
+}

@@ -1,0 +1,243 @@
+//! `lease`: grant, revoke, timetolive, list, keep-alive.
+
+use super::connect::RETRY;
+use super::page::{Forms, Page, list, object};
+use super::{Asker, BAD_CONNECTION, Ctl, Done, Failure, number};
+use base64::Engine as _;
+use clap::Subcommand;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
+use std::time::{Duration, Instant};
+use tokio_stream::StreamExt as _;
+
+#[derive(Subcommand)]
+pub enum Lease {
+    /// Make a lease that ends after so many seconds
+    Grant {
+        #[arg(value_name = "TTL")]
+        args: Vec<String>,
+    },
+    /// End a lease, and delete its keys
+    Revoke {
+        #[arg(value_name = "LEASE")]
+        args: Vec<String>,
+    },
+    /// How long a lease has left
+    Timetolive {
+        #[arg(value_name = "LEASE")]
+        args: Vec<String>,
+        /// Print its keys as well
+        #[arg(long)]
+        keys: bool,
+    },
+    /// All leases that there are
+    List,
+    /// Renew a lease until interrupted
+    KeepAlive {
+        #[arg(value_name = "LEASE")]
+        args: Vec<String>,
+        /// Once
+        #[arg(long)]
+        once: bool,
+    },
+}
+
+fn id(args: &[String], command: &str) -> Result<i64, Failure> {
+    let [id] = args else {
+        return Err(Failure::usage(format!("lease {command}")));
+    };
+    super::lease_id(id)
+        .map_err(|error| Failure::usage(format!("bad lease ID arg ({error}), expecting ID in Hex")))
+}
+
+fn unreachable(status: tonic::Status) -> Failure {
+    Failure { code: BAD_CONNECTION, ..status.into() }
+}
+
+/// etcd's client has the header's fields beside the others here, and always all of them.
+fn json(header: &Option<pb::ResponseHeader>, more: &[(&str, String)]) -> String {
+    let header = header.unwrap_or_default();
+    let numbers = [
+        ("cluster_id", header.cluster_id),
+        ("member_id", header.member_id),
+        ("revision", header.revision.unsigned_abs()),
+        ("raft_term", header.raft_term),
+    ];
+    let mut all: Vec<(&str, String)> = numbers
+        .iter()
+        .filter(|(_, number)| *number != 0)
+        .map(|(name, number)| (*name, number.to_string()))
+        .collect();
+    all.extend_from_slice(more);
+    object(&all)
+}
+
+impl Lease {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        match self {
+            Lease::Grant { args } => grant(ctl, args).await,
+            Lease::Revoke { args } => {
+                let id = id(args, "revoke command needs 1 argument")?;
+                let reply = ctl.leases().await?.lease_revoke(pb::LeaseRevokeRequest { id }).await;
+                let failed = |status| {
+                    Failure::new(1, format!("failed to revoke lease ({})", super::text(status)))
+                };
+                let reply = reply.map_err(failed)?.into_inner();
+                ctl.told(&reply, format_args!("lease {id:016x} revoked"))
+            }
+            Lease::Timetolive { args, keys } => {
+                time_to_live(ctl, id(args, "timetolive command needs lease ID as argument")?, *keys)
+                    .await
+            }
+            Lease::List => {
+                let reply = ctl.leases().await?.lease_leases(pb::LeaseLeasesRequest {}).await;
+                let reply = reply.map_err(unreachable)?.into_inner();
+                let ids = list(reply.leases.iter().map(|l| object(&[("id", l.id.to_string())])));
+                ctl.print(&Forms {
+                    simple: &|page| {
+                        page.line(format_args!("found {} leases", reply.leases.len()));
+                        for lease in &reply.leases {
+                            page.line(format_args!("{:016x}", lease.id));
+                        }
+                    },
+                    fields: Some(&|page| {
+                        page.header(&reply.header);
+                        reply.leases.iter().for_each(|lease| page.lease("ID", lease.id));
+                    }),
+                    json: Some(json(&reply.header, &[("leases", ids)])),
+                    ..Default::default()
+                })
+            }
+            Lease::KeepAlive { args, once } => {
+                keep_alive(ctl, id(args, "keep-alive command needs lease ID as argument")?, *once)
+                    .await
+            }
+        }
+    }
+}
+
+async fn grant(ctl: &Ctl, args: &[String]) -> Done {
+    let [ttl] = args else { return Err(Failure::usage("lease grant command needs TTL argument")) };
+    let ttl = number(ttl).map_err(|error| Failure::usage(format!("bad TTL ({error})")))?;
+    let reply = ctl.leases().await?.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await;
+    let failed =
+        |status| Failure::new(1, format!("failed to grant lease ({})", super::text(status)));
+    let reply = reply.map_err(failed)?.into_inner();
+    let (id, ttl) = (reply.id, reply.ttl);
+    ctl.print(&Forms {
+        simple: &|page| page.line(format_args!("lease {id:016x} granted with TTL({ttl}s)")),
+        fields: Some(&|page| id_fields(page, &reply.header, id, ttl)),
+        json: Some(json(
+            &reply.header,
+            &[("ID", id.to_string()), ("TTL", ttl.to_string()), ("Error", "\"\"".to_string())],
+        )),
+        ..Default::default()
+    })
+}
+
+fn id_fields(page: &mut Page, header: &Option<pb::ResponseHeader>, id: i64, ttl: i64) {
+    page.header(header);
+    page.lease("ID", id);
+    page.field("TTL", ttl);
+}
+
+async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> Done {
+    let request = pb::LeaseTimeToLiveRequest { id, keys };
+    let reply = ctl.leases().await?.lease_time_to_live(request).await;
+    let reply = reply.map_err(unreachable)?.into_inner();
+    let (ttl, granted) = (reply.ttl, reply.granted_ttl);
+    let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
+    let base64 = |key: &bytes::Bytes| {
+        format!("\"{}\"", base64::engine::general_purpose::STANDARD.encode(key))
+    };
+    ctl.print(&Forms {
+        simple: &|page| {
+            if granted == 0 && ttl == -1 {
+                return page.line(format_args!("lease {id:016x} already expired"));
+            }
+            let keys = match keys {
+                true => format!(
+                    ", attached keys([{}])",
+                    reply.keys.iter().map(text).collect::<Vec<_>>().join(" ")
+                ),
+                false => String::new(),
+            };
+            page.line(format_args!(
+                "lease {id:016x} granted with TTL({granted}s), remaining({ttl}s){keys}"
+            ));
+        },
+        fields: Some(&|page| {
+            id_fields(page, &reply.header, id, ttl);
+            page.field("GrantedTTL", granted);
+            reply.keys.iter().for_each(|key| page.quoted("Key", key));
+        }),
+        json: Some(json(
+            &reply.header,
+            &[
+                ("id", id.to_string()),
+                ("ttl", ttl.to_string()),
+                ("granted-ttl", granted.to_string()),
+                (
+                    "keys",
+                    match reply.keys.is_empty() {
+                        true => "null".to_string(),
+                        false => list(reply.keys.iter().map(base64)),
+                    },
+                ),
+            ],
+        )),
+        ..Default::default()
+    })
+}
+
+async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> Done {
+    let mut until = Instant::now();
+    loop {
+        let asked = Instant::now();
+        let reply = match ctl.renew(id).await {
+            // An election, or a member that is started again: the lease is still there.
+            Err(_) if Instant::now() < until => {
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+            reply => reply?,
+        };
+        let ttl = reply.ttl;
+        until = asked + Duration::from_secs(ttl.unsigned_abs());
+        if ttl <= 0 && once {
+            return Err(Failure::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
+        }
+        if ttl <= 0 {
+            if ctl.write_out == "simple" {
+                say!("lease {id:016x} expired or revoked.");
+            }
+            return Ok(());
+        }
+        ctl.print(&Forms {
+            simple: &|page| page.line(format_args!("lease {id:016x} keepalived with TTL({ttl})")),
+            fields: Some(&|page| id_fields(page, &reply.header, id, ttl)),
+            json: Some(json(&reply.header, &[("ID", id.to_string()), ("TTL", ttl.to_string())])),
+            ..Default::default()
+        })?;
+        if once {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_secs(ttl.unsigned_abs()) / 3).await;
+    }
+}
+
+impl Ctl {
+    /// A TTL of 0 says that there is no such lease any more.
+    pub async fn renew(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Failure> {
+        let asked = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+        let told = self.leases().await?.lease_keep_alive(asked).await.map_err(unreachable)?;
+        let mut told = told.into_inner();
+        let reply = tokio::time::timeout(self.connection.command_timeout, told.next());
+        let reply = reply.await.map_err(|_| "context deadline exceeded".to_string())?;
+        Ok(reply.transpose().map_err(unreachable)?.unwrap_or_default())
+    }
+
+    pub async fn leases(&self) -> Result<LeaseClient<Asker>, Failure> {
+        Ok(LeaseClient::new(self.member().await?))
+    }
+}

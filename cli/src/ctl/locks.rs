@@ -1,0 +1,242 @@
+//! `lock` and `elect`: something that is held as long as its lease, which is kept alive beside it.
+
+use super::connect::RETRY;
+use super::page::Forms;
+use super::{Asker, Ctl, Done, Failure, interrupted};
+use bytes::Bytes;
+use clap::Args;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate::api::proto::v3electionpb::election_client::ElectionClient;
+use quorate::api::proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use quorate::api::proto::v3lockpb::LockRequest;
+use quorate::api::proto::v3lockpb::lock_client::LockClient;
+use quorate::io::biased_select;
+use std::cell::Cell;
+use std::future::Future;
+use std::process::{Command, ExitStatus};
+use std::time::{Duration, Instant};
+use tokio_stream::StreamExt as _;
+
+/// Of an election's lease, in seconds.
+const ELECTION_TTL: i64 = 60;
+
+#[derive(Args)]
+pub struct Lock {
+    /// The lock's name, and a command to run while it is held
+    #[arg(value_name = "NAME [COMMAND]")]
+    args: Vec<String>,
+    /// Seconds after which others may have the lock when this one has vanished
+    #[arg(long, default_value_t = 10)]
+    ttl: i64,
+}
+
+#[derive(Args)]
+pub struct Elect {
+    /// The election's name, and what to say as its leader
+    #[arg(value_name = "NAME [PROPOSAL]")]
+    args: Vec<String>,
+    /// Only print who leads
+    #[arg(short, long)]
+    listen: bool,
+}
+
+/// A lease and the connection that it is used by.
+struct Session {
+    member: Asker,
+    lease: i64,
+    ttl: i64,
+    /// Whether it has what it waits for.
+    has_won: Cell<bool>,
+}
+
+impl Session {
+    async fn begin(ctl: &Ctl, ttl: i64) -> Result<Session, Failure> {
+        // Others may hold what is wanted for long.
+        let member = ctl.connection.any_stream().await?;
+        let request = pb::LeaseGrantRequest { ttl, id: 0 };
+        let granted = LeaseClient::new(member.clone()).lease_grant(request).await?.into_inner();
+        let has_won = Cell::new(false);
+        Ok(Session { member, lease: granted.id, ttl: granted.ttl, has_won })
+    }
+
+    /// Somebody has had enough, be it of holding or of waiting.
+    fn interrupted(&self) -> Done {
+        match self.has_won.get() {
+            true => Ok(()),
+            false => Err(Failure::new(1, "context canceled")),
+        }
+    }
+
+    /// Keeps the lease alive, and ends when it is over: others may have what hangs on it.
+    async fn lost(&self, ctl: &Ctl) {
+        let ttl = Duration::from_secs(self.ttl.unsigned_abs());
+        let (mut until, mut pause) = (Instant::now() + ttl, ttl / 3);
+        while Instant::now() < until {
+            tokio::time::sleep(pause).await;
+            let asked = Instant::now();
+            let left = until.saturating_duration_since(asked);
+            match tokio::time::timeout(left, ctl.renew(self.lease)).await {
+                Ok(Ok(told)) if told.ttl <= 0 => return,
+                Ok(Ok(_)) => (until, pause) = (asked + ttl, ttl / 3),
+                Ok(Err(_)) => pause = RETRY,
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Whatever hangs on the lease goes with it.
+    async fn end(&self, ctl: &Ctl) {
+        let request = pb::LeaseRevokeRequest { id: self.lease };
+        // It ends by itself if this does not arrive.
+        if let Ok(mut leases) = ctl.leases().await {
+            let _ = leases.lease_revoke(request).await;
+        }
+    }
+
+    async fn print(&self, ctl: &Ctl, key: &Bytes) -> Result<pb::RangeResponse, Failure> {
+        let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let reply = ctl.kv().await?.range(request).await?.into_inner();
+        print(ctl, &reply)?;
+        Ok(reply)
+    }
+}
+
+fn print(ctl: &Ctl, reply: &pb::RangeResponse) -> Done {
+    ctl.print(&Forms {
+        fields: Some(&|page| page.range_fields(reply)),
+        ..Forms::of(reply, &|page| page.range(reply))
+    })
+}
+
+impl Lock {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let [name, exec @ ..] = &self.args[..] else {
+            return Err(Failure::usage(
+                "lock takes a lock name argument and an optional command to execute",
+            ));
+        };
+        let interrupted = interrupted()?;
+        let session = Session::begin(ctl, self.ttl).await?;
+        let stop = async {
+            interrupted.await;
+            if session.has_won.get() && !exec.is_empty() {
+                // The command was told as well, and decides.
+                std::future::pending().await
+            }
+        };
+        let done = biased_select! {
+            done = self.hold(ctl, &session, name, exec) => done,
+            () = stop => session.interrupted(),
+        };
+        session.end(ctl).await;
+        done
+    }
+
+    async fn hold(&self, ctl: &Ctl, session: &Session, name: &str, exec: &[String]) -> Done {
+        let request = LockRequest { name: name.to_string().into(), lease: session.lease };
+        let mut client = LockClient::new(session.member.clone());
+        let locked = biased_select! {
+            locked = client.lock(request) => locked?.into_inner(),
+            () = session.lost(ctl) => return Err(expired()),
+        };
+        session.has_won.set(true);
+        let [program, args @ ..] = exec else {
+            if session.print(ctl, &locked.key).await?.kvs.is_empty() {
+                return Err(Failure::new(1, "lock lost on init"));
+            }
+            session.lost(ctl).await;
+            return Err(expired());
+        };
+        let mut command = Command::new(program);
+        command.args(args).env("ETCD_LOCK_KEY", String::from_utf8_lossy(&locked.key).as_ref());
+        command.env("ETCD_LOCK_REV", locked.header.unwrap_or_default().revision.to_string());
+        // It holds the lock until it has ended, whoever is interrupted.
+        let mut running = std::pin::pin!(run(command));
+        let ended = biased_select! {
+            ended = running.as_mut() => ended?,
+            () = session.lost(ctl) => {
+                eprintln!("session expired: others may hold the lock while the command runs");
+                running.await?
+            },
+        };
+        match ended.code().and_then(|code| code.try_into().ok()).unwrap_or(1) {
+            0 => Ok(()),
+            code => Err(Failure::new(code, format!("exit status {code}"))),
+        }
+    }
+}
+
+fn expired() -> Failure {
+    Failure::new(1, "session expired")
+}
+
+/// Runs a command and lets other work go on meanwhile.
+async fn run(mut command: Command) -> Result<ExitStatus, Failure> {
+    let mut child = command.spawn().map_err(|error| Failure::new(1, error.to_string()))?;
+    let (tell, ended) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || tell.send(child.wait()));
+    let ended = ended.await.map_err(|_| Failure::new(1, "the command was lost"))?;
+    ended.map_err(|error| Failure::new(1, error.to_string()))
+}
+
+impl Elect {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let interrupted = interrupted()?;
+        match (&self.args[..], self.listen) {
+            ([name], true) => {
+                let look = observe(ctl, name);
+                biased_select! {
+                    done = look => done,
+                    () = interrupted => Ok(()),
+                }
+            }
+            ([name, proposal], false) => campaign(ctl, name, proposal, interrupted).await,
+            ([_], false) => Err(Failure::usage("no proposal argument but -l not set")),
+            ([_, _], true) => Err(Failure::usage("proposal given but -l is set")),
+            _ => Err(Failure::usage(
+                "elect takes one election name argument and an optional proposal argument",
+            )),
+        }
+    }
+}
+
+async fn observe(ctl: &Ctl, name: &str) -> Done {
+    let mut client = ElectionClient::new(ctl.connection.any_stream().await?);
+    let request = LeaderRequest { name: name.to_string().into() };
+    let mut leaders = client.observe(request).await?.into_inner();
+    while let Some(told) = leaders.next().await {
+        let told = told?;
+        let kvs: Vec<_> = told.kv.into_iter().collect();
+        let reply =
+            pb::RangeResponse { header: told.header, count: kvs.len() as i64, kvs, more: false };
+        print(ctl, &reply)?;
+    }
+    Err(Failure::new(1, "elect: observer lost"))
+}
+
+async fn campaign(
+    ctl: &Ctl,
+    name: &str,
+    proposal: &str,
+    interrupted: impl Future<Output = ()>,
+) -> Done {
+    let session = Session::begin(ctl, ELECTION_TTL).await?;
+    let mut client = ElectionClient::new(session.member.clone());
+    let leading = async {
+        let [name, value] = [name, proposal].map(|text| Bytes::from(text.to_string()));
+        let request = CampaignRequest { name, lease: session.lease, value };
+        let won = client.campaign(request).await?.into_inner().leader.unwrap_or_default();
+        session.has_won.set(true);
+        session.print(ctl, &won.key).await?;
+        std::future::pending().await
+    };
+    let done = biased_select! {
+        done = leading => done,
+        () = session.lost(ctl) => Err(expired()),
+        () = interrupted => session.interrupted(),
+    };
+    // Whoever is next leads as soon as the key is gone.
+    session.end(ctl).await;
+    done
+}

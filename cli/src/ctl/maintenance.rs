@@ -1,0 +1,131 @@
+//! `alarm`, `defrag` and `downgrade`.
+
+use super::endpoints::alarm_name;
+use super::page::Forms;
+use super::{Asker, Ctl, Done, Failure};
+use clap::{Args, Subcommand};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::alarm_request::AlarmAction;
+use quorate::api::proto::etcdserverpb::downgrade_request::DowngradeAction;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use std::time::Instant;
+
+#[derive(Clone, Copy, Subcommand)]
+pub enum Alarm {
+    /// Print the alarms
+    List,
+    /// Take all alarms back
+    Disarm,
+}
+
+#[derive(Args)]
+pub struct Defrag {
+    /// All members, wherever they are, instead of those of --endpoints
+    #[arg(long)]
+    cluster: bool,
+}
+
+#[derive(Subcommand)]
+pub enum Downgrade {
+    /// Whether the cluster can go back to a version
+    Validate {
+        #[arg(value_name = "VERSION")]
+        args: Vec<String>,
+    },
+    /// Let members of an older version join
+    Enable {
+        #[arg(value_name = "VERSION")]
+        args: Vec<String>,
+    },
+    /// Stay at this version after all
+    Cancel,
+}
+
+impl Alarm {
+    pub async fn run(self, ctl: &Ctl) -> Done {
+        let mut member = ctl.maintenance().await?;
+        let reply = member.alarm(pb::AlarmRequest::default()).await?.into_inner();
+        let reply = match self {
+            Alarm::List => reply,
+            Alarm::Disarm => {
+                let mut gone = pb::AlarmResponse { alarms: Vec::new(), ..reply };
+                for pb::AlarmMember { member_id, alarm } in reply.alarms {
+                    let action = AlarmAction::Deactivate as i32;
+                    let request = pb::AlarmRequest { action, member_id, alarm };
+                    gone.alarms.extend(member.alarm(request).await?.into_inner().alarms);
+                }
+                gone
+            }
+        };
+        ctl.print(&Forms {
+            fields: Some(&|page| {
+                page.header(&reply.header);
+                for alarm in &reply.alarms {
+                    page.id("MemberID", alarm.member_id);
+                    page.field("AlarmType", alarm_name(alarm.alarm));
+                    page.line(format_args!(""));
+                }
+            }),
+            ..Forms::of(&reply, &|page| {
+                for pb::AlarmMember { member_id, alarm } in &reply.alarms {
+                    page.line(format_args!("memberID:{member_id} alarm:{} ", alarm_name(*alarm)));
+                }
+            })
+        })
+    }
+}
+
+impl Defrag {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let mut code = 0;
+        for endpoint in ctl.endpoints(self.cluster).await? {
+            let begun = Instant::now();
+            let done = match ctl.connection.channel(&endpoint).await {
+                Ok(member) => MaintenanceClient::new(member)
+                    .defragment(pb::DefragmentRequest {})
+                    .await
+                    .map_err(Failure::from),
+                Err(failure) => Err(failure),
+            };
+            let took = begun.elapsed();
+            match done {
+                Ok(_) => say!("Finished defragmenting etcd member[{endpoint}]. took {took:?}"),
+                Err(Failure { text, .. }) => {
+                    eprintln!(
+                        "Failed to defragment etcd member[{endpoint}]. took {took:?}. ({text})"
+                    );
+                    code = 1;
+                }
+            }
+        }
+        if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
+    }
+}
+
+impl Downgrade {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let version = |args: &[String]| match args {
+            [] => Err(Failure::usage("TARGET_VERSION not provided")),
+            [version] if version.is_empty() => Err(Failure::usage("target version not provided")),
+            [version] => Ok(version.clone()),
+            _ => Err(Failure::usage("too many arguments")),
+        };
+        let (action, version, what) = match self {
+            Downgrade::Validate { args } => (DowngradeAction::Validate, version(args)?, "validate"),
+            Downgrade::Enable { args } => (DowngradeAction::Enable, version(args)?, "enable"),
+            Downgrade::Cancel => (DowngradeAction::Cancel, String::new(), "cancel"),
+        };
+        let request = pb::DowngradeRequest { action: action as i32, version };
+        let reply = ctl.maintenance().await?.downgrade(request).await?.into_inner();
+        ctl.print(&Forms::of(&reply, &|page| {
+            let version = &reply.version;
+            page.line(format_args!("Downgrade {what} success, cluster version {version}"));
+        }))
+    }
+}
+
+impl Ctl {
+    pub async fn maintenance(&self) -> Result<MaintenanceClient<Asker>, Failure> {
+        Ok(MaintenanceClient::new(self.member().await?))
+    }
+}

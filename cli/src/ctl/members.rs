@@ -1,0 +1,218 @@
+//! `member` and `move-leader`.
+
+use super::keys::is_serializable;
+use super::page::{Answer, Forms, Page, Table};
+use super::{Asker, Ctl, Done, Failure, member_id};
+use clap::{Args, Subcommand};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+
+#[derive(Subcommand)]
+pub enum Member {
+    /// Print the members
+    List {
+        /// l: as the cluster has it; s: as the member that answers has it
+        #[arg(long, default_value = "l")]
+        consistency: String,
+    },
+    /// Tell the cluster of a new member, and print what that is to be started with
+    Add {
+        #[arg(value_name = "NAME")]
+        args: Vec<String>,
+        /// Where the others will reach it, separated by commas
+        #[arg(long, default_value = "", hide_default_value = true)]
+        peer_urls: String,
+        /// Without a vote, until it is promoted
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Take a member out of the cluster, for ever
+    Remove {
+        #[arg(value_name = "ID")]
+        args: Vec<String>,
+    },
+    /// Tell the cluster where a member is reached from now on
+    Update {
+        #[arg(value_name = "ID")]
+        args: Vec<String>,
+        /// Where the others will reach it, separated by commas
+        #[arg(long, default_value = "", hide_default_value = true)]
+        peer_urls: String,
+    },
+    /// Give a learner its vote
+    Promote {
+        #[arg(value_name = "ID")]
+        args: Vec<String>,
+    },
+}
+
+#[derive(Args)]
+pub struct MoveLeader {
+    /// The member that shall lead
+    #[arg(value_name = "ID")]
+    args: Vec<String>,
+}
+
+fn id(args: &[String]) -> Result<u64, Failure> {
+    let [id] = args else { return Err(Failure::usage("member ID is not provided")) };
+    member_id(id).map_err(|error| {
+        Failure::usage(format!("bad member ID arg ({error}), expecting ID in Hex"))
+    })
+}
+
+fn urls(typed: &str) -> Result<Vec<String>, Failure> {
+    match typed {
+        "" => Err(Failure::usage("member peer urls not provided")),
+        urls => Ok(urls.split(',').map(str::to_string).collect()),
+    }
+}
+
+impl Member {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        match self {
+            Member::List { consistency } => list_members(ctl, is_serializable(consistency)?).await,
+            Member::Add { args, peer_urls, learner } => add(ctl, args, peer_urls, *learner).await,
+            Member::Remove { args } => {
+                let id = id(args)?;
+                let request = pb::MemberRemoveRequest { id };
+                let reply = ctl.cluster().await?.member_remove(request).await?.into_inner();
+                changed(ctl, id, "removed from", &reply)
+            }
+            Member::Update { args, peer_urls } => {
+                let (id, peer_ur_ls) = (id(args)?, urls(peer_urls)?);
+                let request = pb::MemberUpdateRequest { id, peer_ur_ls };
+                let reply = ctl.cluster().await?.member_update(request).await?.into_inner();
+                changed(ctl, id, "updated in", &reply)
+            }
+            Member::Promote { args } => {
+                let id = id(args)?;
+                let request = pb::MemberPromoteRequest { id };
+                let reply = ctl.cluster().await?.member_promote(request).await?.into_inner();
+                changed(ctl, id, "promoted in", &reply)
+            }
+        }
+    }
+}
+
+fn changed(ctl: &Ctl, id: u64, how: &str, reply: &dyn Answer) -> Done {
+    let cluster = reply.header().unwrap_or_default().cluster_id;
+    ctl.print(&Forms {
+        json: in_hex(ctl, reply),
+        ..Forms::of(reply, &|page| {
+            page.line(format_args!("Member {id:16x} {how} cluster {cluster:16x}"));
+        })
+    })
+}
+
+async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> Done {
+    let name = match args {
+        [] => return Err(Failure::usage("member name not provided")),
+        [name] => name,
+        more => {
+            let urls = more.iter().filter(|arg| arg.to_lowercase().starts_with("http"));
+            let hint = |url: &String| format!(", did you mean --peer-urls={url}");
+            let hints: String = urls.map(hint).collect();
+            return Err(Failure::usage(format!("too many arguments{hints}")));
+        }
+    };
+    let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
+    let reply = ctl.cluster().await?.member_add(request).await?.into_inner();
+    let new = reply.member.clone().unwrap_or_default();
+    let simple = |page: &mut Page| {
+        let how = if new.is_learner { "as learner to" } else { "to" };
+        let cluster = reply.header.unwrap_or_default().cluster_id;
+        page.line(format_args!("Member {:16x} added {how} cluster {cluster:16x}\n", new.id));
+        let entry = |member: &pb::Member| {
+            let name = if member.id == new.id { name } else { &member.name };
+            member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
+        };
+        let all: Vec<String> = reply.members.iter().flat_map(entry).collect();
+        page.line(format_args!("ETCD_NAME=\"{name}\""));
+        page.line(format_args!("ETCD_INITIAL_CLUSTER=\"{}\"", all.join(",")));
+        page.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS=\"{peer_urls}\""));
+        page.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""));
+    };
+    ctl.print(&Forms { json: in_hex(ctl, &reply), ..Forms::of(&reply, &simple) })
+}
+
+async fn list_members(ctl: &Ctl, is_serializable: bool) -> Done {
+    let request = pb::MemberListRequest { linearizable: !is_serializable };
+    let reply = ctl.cluster().await?.member_list(request).await?.into_inner();
+    let row = |member: &pb::Member| {
+        vec![
+            format!("{:x}", member.id),
+            if member.name.is_empty() { "unstarted" } else { "started" }.to_string(),
+            member.name.clone(),
+            member.peer_ur_ls.join(","),
+            member.client_ur_ls.join(","),
+            member.is_learner.to_string(),
+        ]
+    };
+    let names = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
+    let table: Table<'_> = (&names, reply.members.iter().map(row).collect());
+    ctl.print(&Forms {
+        fields: Some(&|page| {
+            page.header(&reply.header);
+            for member in &reply.members {
+                page.id("ID", member.id);
+                page.quoted("Name", &member.name);
+                member.peer_ur_ls.iter().for_each(|url| page.quoted("PeerURL", url));
+                member.client_ur_ls.iter().for_each(|url| page.quoted("ClientURL", url));
+                page.field("IsLearner", member.is_learner);
+                page.line(format_args!(""));
+            }
+        }),
+        json: in_hex(ctl, &reply),
+        table: Some(&table),
+        ..Forms::of(&reply, &|page| page.rows(&table))
+    })
+}
+
+/// With `--hex`, ids are text.
+fn in_hex(ctl: &Ctl, reply: &dyn Answer) -> Option<String> {
+    if !ctl.hex || ctl.write_out != "json" {
+        return None;
+    }
+    let (mut out, text) = (String::new(), reply.json());
+    for part in text.split_inclusive(':') {
+        let (number, rest) =
+            part.split_at(part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len()));
+        let is_id =
+            ["\"ID\":", "\"cluster_id\":", "\"member_id\":"].map(|name| out.ends_with(name));
+        match number.parse::<u64>() {
+            Ok(id) if is_id.contains(&true) => out.push_str(&format!("\"{id:x}\"{rest}")),
+            _ => out.push_str(part),
+        }
+    }
+    Some(out)
+}
+
+impl MoveLeader {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let [target] = &self.args[..] else {
+            return Err(Failure::usage("move-leader command needs 1 argument"));
+        };
+        let target_id = member_id(target).map_err(Failure::usage)?;
+        let endpoints = ctl.connection.all().await?;
+        for endpoint in &endpoints {
+            let mut member = MaintenanceClient::new(ctl.connection.channel(endpoint).await?);
+            let status = member.status(pb::StatusRequest {}).await?.into_inner();
+            let leader = status.leader;
+            if status.header.unwrap_or_default().member_id != leader {
+                continue;
+            }
+            let reply = member.move_leader(pb::MoveLeaderRequest { target_id }).await?.into_inner();
+            return ctl.print(&Forms::of(&reply, &|page| {
+                page.line(format_args!("Leadership transferred from {leader:x} to {target_id:x}"));
+            }));
+        }
+        Err(Failure::usage(format!("no leader endpoint given at [{}]", endpoints.join(" "))))
+    }
+}
+
+impl Ctl {
+    pub async fn cluster(&self) -> Result<ClusterClient<Asker>, Failure> {
+        Ok(ClusterClient::new(self.member().await?))
+    }
+}

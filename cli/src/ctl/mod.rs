@@ -1,0 +1,458 @@
+//! `quoratectl`: what one does with a running cluster. Commands, flags, output and exit codes are those of
+//! etcdctl 3.6.
+//!
+//! This file is the table of commands and what they all use. A command is in the file that is named after
+//! what it is about; how its answer looks is beside it.
+
+/// `println!` for readers that may have gone away: then the command ends, and without a word.
+macro_rules! say {
+    ($($text:tt)*) => {
+        $crate::ctl::say_line(format_args!($($text)*))?
+    };
+}
+
+mod auth;
+mod check;
+pub(super) mod connect;
+mod diagnose;
+mod du;
+mod endpoints;
+mod history;
+mod keys;
+mod keyspaces;
+mod kubernetes;
+mod leases;
+mod locks;
+mod maintenance;
+mod members;
+mod mirror;
+pub(super) mod page;
+pub(super) mod snapshot;
+mod survey;
+mod top;
+mod txn;
+mod watch;
+
+use super::Exit;
+use clap::builder::{BoolishValueParser, Resettable};
+use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use connect::{Asker, Connection};
+use page::{Answer, Format, Forms};
+use quorate::io::biased_select;
+use std::ffi::{OsStr, OsString};
+use std::fmt::Arguments;
+use std::future::Future;
+use std::pin::Pin;
+use tokio::signal::unix::{SignalKind, signal};
+use tonic::{Code, Status};
+
+// etcdctl's exit codes; 1 is everything else.
+const BAD_CONNECTION: u8 = 2;
+const INVALID_INPUT: u8 = 3;
+const UNSUPPORTED: u8 = 4;
+const INTERRUPTED: u8 = 5;
+const IO: u8 = 6;
+const BAD_ARGS: u8 = 128;
+
+const EXAMPLES: &str = "\
+Examples:
+  quoratectl put greeting hello
+  quoratectl get --prefix config/ -w json
+  quoratectl --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert me.crt --key me.key member list
+  quoratectl snapshot save backup.db
+
+Every global option can also be given as a variable: ETCDCTL_ENDPOINTS, ETCDCTL_USER, ...";
+
+#[derive(Parser)]
+#[command(name = "quoratectl", about = "Asks a quorate or etcd cluster", after_help = EXAMPLES)]
+#[command(infer_subcommands = true)]
+struct Typed {
+    #[command(flatten)]
+    ctl: Ctl,
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// What every command is given.
+#[derive(Args)]
+struct Ctl {
+    #[command(flatten, next_help_heading = "Options of every command")]
+    connection: Connection,
+    /// How to print: simple, fields, json, protobuf or table
+    #[arg(short, long, global = true, default_value = "simple", env = "ETCDCTL_WRITE_OUT")]
+    write_out: String,
+    /// Print keys, values and ids in hexadecimal
+    #[arg(long, global = true, env = "ETCDCTL_HEX")]
+    hex: bool,
+    /// Print the options in force
+    #[arg(long, global = true, env = "ETCDCTL_DEBUG")]
+    debug: bool,
+    #[arg(skip)]
+    format: Format,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Print a key, or the keys in [KEY, END)
+    Get(keys::Get),
+    /// Write a value
+    Put(keys::Put),
+    /// Delete a key, or the keys in [KEY, END), and print how many there were
+    Del(keys::Del),
+    /// Read conditions and requests from standard input, and do them all at once
+    Txn(txn::Txn),
+    /// Forget all revisions before one
+    Compaction(keys::Compaction),
+    /// Print what happens to a key, or to the keys in [KEY, END)
+    Watch(watch::Watch),
+    /// Keys that end by themselves
+    #[command(subcommand)]
+    Lease(leases::Lease),
+    /// Who is in the cluster
+    #[command(subcommand)]
+    Member(members::Member),
+    /// Let another member lead
+    MoveLeader(members::MoveLeader),
+    /// Ask members about themselves
+    Endpoint(endpoints::Endpoint),
+    /// What is wrong with the cluster, by its own account
+    #[command(subcommand)]
+    Alarm(maintenance::Alarm),
+    /// Give free space in members' files back
+    Defrag(maintenance::Defrag),
+    /// Go back to an older version
+    #[command(subcommand)]
+    Downgrade(maintenance::Downgrade),
+    /// Backups
+    #[command(subcommand)]
+    Snapshot(snapshot::Snapshot),
+    /// Whether users have to sign in
+    #[command(subcommand)]
+    Auth(auth::Auth),
+    /// Who may sign in
+    #[command(subcommand)]
+    User(auth::User),
+    /// What users may do
+    #[command(subcommand)]
+    Role(auth::Role),
+    /// Hold a lock until interrupted, or while a command runs
+    Lock(locks::Lock),
+    /// Take part in an election, or look on
+    Elect(locks::Elect),
+    /// Further keyspaces: each is a cluster of its own for its clients, on the same members
+    #[command(subcommand)]
+    Keyspace(keyspaces::Keyspace),
+    /// Copy all keys to another cluster, and go on with every change
+    MakeMirror(mirror::MakeMirror),
+    /// Whether the cluster is fast and large enough
+    #[command(subcommand)]
+    Check(check::Check),
+    /// The members side by side, as they are now
+    Top(top::Top),
+    /// What is wrong with the cluster, and what helps
+    Diagnose(diagnose::Diagnose),
+    /// What takes the space, by the beginning of keys
+    Du(du::Du),
+    /// Everything that has happened to a key
+    History(history::History),
+    /// Print the version
+    Version,
+    /// Print a script that completes commands in a shell
+    Completion { shell: clap_complete::Shell },
+}
+
+/// Why a command ends early: its exit code, and what it says after `Error: `.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    code: u8,
+    pub text: String,
+}
+
+type Done = Result<(), Failure>;
+
+impl Failure {
+    fn new(code: u8, text: impl Into<String>) -> Failure {
+        Failure { code, text: text.into() }
+    }
+    fn usage(text: impl Into<String>) -> Failure {
+        Failure::new(BAD_ARGS, text)
+    }
+    /// All was said already.
+    fn silent(code: u8) -> Failure {
+        Failure::new(code, "")
+    }
+}
+
+fn say_line(line: Arguments<'_>) -> Done {
+    use std::io::Write as _;
+    writeln!(std::io::stdout(), "{line}").map_err(Failure::from)
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Failure {
+        Failure::new(1, text(status))
+    }
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Failure {
+        Failure::new(1, text)
+    }
+}
+
+impl From<Failure> for String {
+    fn from(failure: Failure) -> String {
+        failure.text
+    }
+}
+
+impl From<std::io::Error> for Failure {
+    fn from(error: std::io::Error) -> Failure {
+        match error.kind() {
+            // Whoever reads has seen enough, as `head` does.
+            std::io::ErrorKind::BrokenPipe => Failure::silent(0),
+            _ => Failure::new(IO, error.to_string()),
+        }
+    }
+}
+
+/// A status in the words of etcd's clients.
+pub(super) fn text(status: Status) -> String {
+    let (code, message) = (status.code(), status.message());
+    match code {
+        _ if message.starts_with("etcdserver: ") || message.starts_with("auth: ") => {
+            message.to_string()
+        }
+        Code::DeadlineExceeded | Code::Cancelled => "context deadline exceeded".to_string(),
+        _ => format!("rpc error: code = {code:?} desc = {message}"),
+    }
+}
+
+/// Runs the command line (program name first) and says how the process should end.
+pub fn run(args: Vec<OsString>) -> Exit {
+    let version = super::tool_version(&args, "quoratectl");
+    let typed: Typed = match parse(args) {
+        Ok(typed) => typed,
+        // Help comes this way too.
+        Err(error) if !error.use_stderr() => return Exit::print(error.to_string()),
+        Err(error) => return Exit::fail(1, error.to_string()),
+    };
+    match typed.run(&version) {
+        Ok(()) => Exit::print(""),
+        Err(Failure { code, text }) if text.is_empty() => Exit::fail(code, ""),
+        Err(Failure { code, text }) => Exit::fail(code, format!("Error: {text}\n")),
+    }
+}
+
+/// For its manual.
+pub fn command() -> clap::Command {
+    Typed::command()
+}
+
+/// Reads a command line. As Go's flags do, a switch takes a value if it is given one: `--prefix=false`.
+pub(super) fn parse<T: CommandFactory + FromArgMatches>(
+    args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+) -> Result<T, clap::Error> {
+    fn with_values(command: clap::Command) -> clap::Command {
+        let names: Vec<String> =
+            command.get_subcommands().map(|one| one.get_name().to_string()).collect();
+        // An empty variable is an unset one, as in etcdctl.
+        let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
+        let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
+            true => arg.env(Resettable::Reset),
+            false => arg,
+        });
+        let command = command.mut_args(|arg| match arg.get_action() {
+            ArgAction::SetTrue => arg
+                .action(ArgAction::Set)
+                .num_args(0..=1)
+                .require_equals(true)
+                .value_name("BOOL")
+                .value_parser(BoolishValueParser::new())
+                .default_value("false")
+                .default_missing_value("true")
+                .hide_default_value(true)
+                .hide_possible_values(true),
+            _ => arg,
+        });
+        names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
+    }
+    T::from_arg_matches(&with_values(T::command()).try_get_matches_from(args)?)
+}
+
+impl Typed {
+    fn run(mut self, version: &str) -> Done {
+        self.ctl.format = Format::named(&self.ctl.write_out)?;
+        if !matches!(self.command, Command::Version | Command::Completion { .. }) {
+            self.ctl.connection.ask_password("Password: ")?;
+        }
+        let ctl = &self.ctl;
+        if ctl.debug {
+            eprintln!("{:?} --write-out={} --hex={}", ctl.connection, ctl.write_out, ctl.hex);
+        }
+        match self.command {
+            Command::Get(get) => wait_for(Box::pin(get.run(ctl))),
+            Command::Put(put) => wait_for(Box::pin(put.run(ctl))),
+            Command::Del(del) => wait_for(Box::pin(del.run(ctl))),
+            Command::Txn(txn) => wait_for(Box::pin(txn.run(ctl))),
+            Command::Compaction(compaction) => wait_for(Box::pin(compaction.run(ctl))),
+            Command::Watch(watch) => wait_for(Box::pin(watch.run(ctl))),
+            Command::Lease(lease) => wait_for(Box::pin(lease.run(ctl))),
+            Command::Member(member) => wait_for(Box::pin(member.run(ctl))),
+            Command::MoveLeader(moved) => wait_for(Box::pin(moved.run(ctl))),
+            Command::Endpoint(endpoint) => wait_for(Box::pin(endpoint.run(ctl))),
+            Command::Alarm(alarm) => wait_for(Box::pin(alarm.run(ctl))),
+            Command::Defrag(defrag) => wait_for(Box::pin(defrag.run(ctl))),
+            Command::Downgrade(downgrade) => wait_for(Box::pin(downgrade.run(ctl))),
+            Command::Snapshot(snapshot) => wait_for(Box::pin(snapshot.run(ctl))),
+            Command::Auth(auth) => wait_for(Box::pin(auth.run(ctl))),
+            Command::User(user) => wait_for(Box::pin(user.run(ctl))),
+            Command::Role(role) => wait_for(Box::pin(role.run(ctl))),
+            Command::Lock(lock) => wait_for(Box::pin(lock.run(ctl))),
+            Command::Elect(elect) => wait_for(Box::pin(elect.run(ctl))),
+            Command::Keyspace(keyspace) => wait_for(Box::pin(keyspace.run(ctl))),
+            Command::MakeMirror(mirror) => wait_for(Box::pin(mirror.run(ctl))),
+            Command::Check(check) => wait_for(Box::pin(check.run(ctl))),
+            Command::Top(top) => wait_for(Box::pin(top.run(ctl))),
+            Command::Diagnose(diagnose) => wait_for(Box::pin(diagnose.run(ctl))),
+            Command::Du(du) => wait_for(Box::pin(du.run(ctl))),
+            Command::History(history) => wait_for(Box::pin(history.run(ctl))),
+            Command::Version => {
+                say!("{version}");
+                Ok(())
+            }
+            Command::Completion { shell } => {
+                say!("{}", super::manual::completion(command(), shell));
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Runs a command to its end. Each is a future of its own: one for all of them takes long to compile.
+fn wait_for(command: Pin<Box<dyn Future<Output = Done> + '_>>) -> Done {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| format!("cannot start: {error}"))?.block_on(command)
+}
+
+impl Ctl {
+    fn print(&self, forms: &Forms<'_>) -> Done {
+        forms.print(self.format, self.hex)
+    }
+
+    /// Prints an answer that says nothing but that it is done, for which there is a line.
+    fn told(&self, reply: &dyn Answer, line: Arguments<'_>) -> Done {
+        self.print(&Forms {
+            fields: Some(&|page| page.header(&reply.header())),
+            ..Forms::of(reply, &|page| page.line(line))
+        })
+    }
+
+    /// Some member, for answers that come within the command's time.
+    async fn member(&self) -> Result<Asker, Failure> {
+        self.connection.any().await
+    }
+}
+
+/// Until somebody wants the command to end. From the first call on, signals do nothing else.
+fn interrupted() -> Result<impl Future<Output = ()>, Failure> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        biased_select! {
+            _ = interrupt.recv() => {},
+            _ = terminate.recv() => {},
+        }
+    })
+}
+
+/// A key or a value as it was typed, whatever its bytes are.
+#[derive(Clone, Debug)]
+struct Typing(Vec<u8>);
+
+impl From<OsString> for Typing {
+    fn from(text: OsString) -> Typing {
+        use std::os::unix::ffi::OsStringExt as _;
+        Typing(text.into_vec())
+    }
+}
+
+impl From<String> for Typing {
+    fn from(text: String) -> Typing {
+        Typing(text.into_bytes())
+    }
+}
+
+impl std::fmt::Display for Typing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&String::from_utf8_lossy(&self.0))
+    }
+}
+
+/// Members' and leases' ids are typed in hexadecimal.
+fn member_id(text: &str) -> Result<u64, String> {
+    u64::from_str_radix(text, 16).map_err(|_| not_a_number("ParseUint", text))
+}
+fn lease_id(text: &str) -> Result<i64, String> {
+    i64::from_str_radix(text, 16).map_err(|_| not_a_number("ParseInt", text))
+}
+fn number(text: &str) -> Result<i64, String> {
+    text.parse().map_err(|_| not_a_number("ParseInt", text))
+}
+fn not_a_number(what: &str, text: &str) -> String {
+    format!("strconv.{what}: parsing {}: invalid syntax", super::go_text::quote(text.as_bytes()))
+}
+
+/// The end of the range of keys that begin with `prefix`: its last byte that can grow, grown.
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let Some(last) = prefix.iter().rposition(|&byte| byte < 0xff) else { return vec![0] };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands() {
+        let run = |args: &[&str]| {
+            let far = ["quoratectl", "--endpoints=127.0.0.1:1", "--command-timeout=20ms"];
+            run(far.iter().chain(args).map(OsString::from).collect())
+        };
+        assert_eq!(run(&["version"]).code, 0);
+        assert_eq!(run(&["--help"]).code, 0);
+        let unknown = run(&["membr", "list"]);
+        assert_eq!(unknown.code, 1);
+        assert!(unknown.err.contains("member"), "it says what may be meant: {}", unknown.err);
+        // Nobody listens at port 1.
+        assert_eq!(run(&["endpoint", "health"]).code, 1);
+        for args in [&["get", "a", "--prefix=false"][..], &["compact", "3"]] {
+            let exit = run(args);
+            assert!(exit.code == 1 && exit.err.contains("deadline exceeded"), "{}", exit.err);
+        }
+        for (args, code, text) in [
+            (&["get"][..], 128, "get command needs one argument"),
+            (&["get", "a", "-w", "xml"], 4, "unsupported output format"),
+            (&["get", "a", "b", "--prefix=true"], 128, "too many arguments"),
+            (&["get", "a", "--order=up"], 4, "bad sort order up"),
+            (&["put", "a", "b", "--lease=x"], 128, "bad lease ID (strconv.ParseInt: parsing \"x\""),
+            (&["member", "add", "m", "http://a:1"], 128, "did you mean --peer-urls=http://a:1"),
+            (&["member", "remove", "zz"], 128, "bad member ID arg"),
+            (&["lease", "grant"], 128, "needs TTL"),
+        ] {
+            let exit = run(args);
+            assert_eq!(exit.code, code, "{args:?}: {}", exit.err);
+            assert!(exit.err.contains(text), "{args:?}: {}", exit.err);
+        }
+    }
+
+    #[test]
+    fn prefixes() {
+        assert_eq!(prefix_end(b"a/"), b"a0");
+        assert_eq!(prefix_end(b"a\xff\xff"), b"b");
+        assert_eq!(prefix_end(b"\xff"), b"\0");
+        assert_eq!(prefix_end(b""), b"\0");
+    }
+}

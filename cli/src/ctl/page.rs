@@ -1,0 +1,238 @@
+//! An answer in the form that `--write-out` asks for: lines, fields, JSON, a table, or the bytes that the
+//! server sent. Every form is etcdctl's, to the letter.
+
+use super::{Done, Failure, UNSUPPORTED};
+use crate::{go_text, print};
+use prost::{Message, Name};
+use prost_reflect::{DynamicMessage, SerializeOptions};
+use quorate::api::gateway::descriptors;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::mvccpb::KeyValue;
+use std::fmt::{Arguments, Display};
+use std::io::Write as _;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Format {
+    #[default]
+    Simple,
+    Fields,
+    Json,
+    Protobuf,
+    Table,
+}
+
+impl Format {
+    pub fn named(name: &str) -> Result<Format, Failure> {
+        Ok(match name {
+            "simple" => Format::Simple,
+            "fields" => Format::Fields,
+            "json" => Format::Json,
+            "protobuf" => Format::Protobuf,
+            "table" => Format::Table,
+            _ => return Err(Failure::new(UNSUPPORTED, "unsupported output format")),
+        })
+    }
+    fn refused<T>(name: &str) -> Result<T, Failure> {
+        Err(Failure::new(UNSUPPORTED, format!("{name} not supported as output format")))
+    }
+}
+
+/// What an answer is in each form. What is left out etcdctl does not have either.
+pub struct Forms<'a> {
+    pub simple: &'a dyn Fn(&mut Page),
+    pub fields: Option<&'a dyn Fn(&mut Page)>,
+    /// In place of the message's own.
+    pub json: Option<String>,
+    pub message: Option<&'a dyn Answer>,
+    pub table: Option<&'a Table<'a>>,
+}
+
+pub type Table<'a> = (&'a [&'a str], Vec<Vec<String>>);
+
+impl Default for Forms<'_> {
+    fn default() -> Self {
+        Forms { simple: &|_| {}, fields: None, json: None, message: None, table: None }
+    }
+}
+
+impl<'a> Forms<'a> {
+    pub fn of(message: &'a dyn Answer, simple: &'a dyn Fn(&mut Page)) -> Forms<'a> {
+        Forms { simple, message: Some(message), ..Forms::default() }
+    }
+
+    pub fn print(&self, format: Format, is_hex: bool) -> Done {
+        let mut page = Page { out: Vec::new(), is_hex };
+        match (format, self) {
+            (Format::Simple, _) => (self.simple)(&mut page),
+            (Format::Fields, Forms { fields: Some(fields), .. }) => fields(&mut page),
+            (Format::Json, Forms { json: Some(json), .. }) => page.json(json),
+            (Format::Json, Forms { message: Some(message), .. }) => page.json(&message.json()),
+            (Format::Protobuf, Forms { message: Some(message), json: None, .. }) => {
+                page.out = message.protobuf();
+            }
+            (Format::Table, Forms { table: Some((names, rows)), .. }) => {
+                page.out = print::table(names, rows).into_bytes();
+            }
+            (Format::Fields, _) => return Format::refused("fields"),
+            (Format::Json, _) => return Format::refused("json"),
+            (Format::Protobuf, _) => return Format::refused("protobuf"),
+            (Format::Table, _) => return Format::refused("table"),
+        }
+        page.print()
+    }
+}
+
+/// Any message of `proto/`.
+pub trait Answer {
+    fn json(&self) -> String;
+    fn protobuf(&self) -> Vec<u8>;
+
+    /// Who has answered: the first field of every answer.
+    fn header(&self) -> Option<pb::ResponseHeader> {
+        // One that has nothing else.
+        pb::CompactionResponse::decode(&self.protobuf()[..]).ok()?.header
+    }
+}
+
+impl<M: Message + Name> Answer for M {
+    /// As Go writes it: numbers are numbers, whatever their size.
+    fn json(&self) -> String {
+        let kind = descriptors().get_message_by_name(&M::full_name()).expect("a message of ours");
+        let message = DynamicMessage::decode(kind, self.encode_to_vec().as_slice());
+        let options = SerializeOptions::new()
+            .stringify_64_bit_integers(false)
+            .use_enum_numbers(true)
+            .use_proto_field_name(true);
+        let mut text = Vec::new();
+        message
+            .expect("it was just encoded")
+            .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
+            .expect("memory takes it");
+        String::from_utf8(text).expect("JSON is text")
+    }
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}
+
+/// An object of values that are JSON already.
+pub fn object(fields: &[(&str, String)]) -> String {
+    let fields: Vec<String> =
+        fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
+    format!("{{{}}}", fields.join(","))
+}
+
+pub fn list(values: impl IntoIterator<Item = String>) -> String {
+    format!("[{}]", values.into_iter().collect::<Vec<_>>().join(","))
+}
+
+pub fn json_text(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// Text on its way to standard output.
+pub struct Page {
+    out: Vec<u8>,
+    is_hex: bool,
+}
+
+impl Page {
+    pub fn line(&mut self, text: Arguments<'_>) {
+        writeln!(self.out, "{text}").expect("memory takes it");
+    }
+    fn json(&mut self, text: &str) {
+        // Go's may stand in a web page.
+        let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
+        self.line(format_args!("{text}"));
+    }
+
+    /// A key or a value on a line of its own: as it is, or as `\x` and two digits for each byte.
+    pub fn bytes(&mut self, bytes: &[u8]) {
+        match self.is_hex {
+            true => bytes
+                .iter()
+                .for_each(|byte| write!(self.out, "\\x{byte:02x}").expect("memory takes it")),
+            false => self.out.extend_from_slice(bytes),
+        }
+        self.out.push(b'\n');
+    }
+    pub fn pair(&mut self, kv: &KeyValue) {
+        self.bytes(&kv.key);
+        self.bytes(&kv.value);
+    }
+
+    pub fn field(&mut self, name: &str, value: impl Display) {
+        self.line(format_args!("\"{name}\" : {value}"));
+    }
+    pub fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        self.field(name, go_text::quote(value.as_ref()));
+    }
+    pub fn id(&mut self, name: &str, id: u64) {
+        match self.is_hex {
+            true => self.field(name, format_args!("{id:x}")),
+            false => self.field(name, id),
+        }
+    }
+    pub fn lease(&mut self, name: &str, id: i64) {
+        match self.is_hex {
+            true => self.field(name, format_args!("{id:016x}")),
+            false => self.field(name, id),
+        }
+    }
+    pub fn header(&mut self, header: &Option<pb::ResponseHeader>) {
+        let header = header.unwrap_or_default();
+        self.id("ClusterID", header.cluster_id);
+        self.id("MemberID", header.member_id);
+        if header.revision > 0 {
+            self.field("Revision", header.revision);
+        }
+        self.field("RaftTerm", header.raft_term);
+    }
+    pub fn rows(&mut self, (_, rows): &Table<'_>) {
+        rows.iter().for_each(|row| self.line(format_args!("{}", row.join(", "))));
+    }
+    /// All of a pair. `before` is put in front of each name.
+    pub fn pair_fields(&mut self, before: &str, kv: &KeyValue) {
+        self.quoted(&format!("{before}Key"), &kv.key);
+        self.field(&format!("{before}CreateRevision"), kv.create_revision);
+        self.field(&format!("{before}ModRevision"), kv.mod_revision);
+        self.field(&format!("{before}Version"), kv.version);
+        self.quoted(&format!("{before}Value"), &kv.value);
+        self.lease(&format!("{before}Lease"), kv.lease);
+    }
+
+    fn print(&self) -> Done {
+        let mut out = std::io::stdout().lock();
+        out.write_all(&self.out).and_then(|()| out.flush()).map_err(Failure::from)
+    }
+}
+
+/// Answers about keys, which a txn has as well.
+impl Page {
+    pub fn range(&mut self, reply: &pb::RangeResponse) {
+        reply.kvs.iter().for_each(|kv| self.pair(kv));
+    }
+    pub fn range_fields(&mut self, reply: &pb::RangeResponse) {
+        self.header(&reply.header);
+        reply.kvs.iter().for_each(|kv| self.pair_fields("", kv));
+        self.field("More", reply.more);
+        self.field("Count", reply.count);
+    }
+    pub fn put(&mut self, reply: &pb::PutResponse) {
+        self.line(format_args!("OK"));
+        reply.prev_kv.iter().for_each(|kv| self.pair(kv));
+    }
+    pub fn put_fields(&mut self, reply: &pb::PutResponse) {
+        self.header(&reply.header);
+        reply.prev_kv.iter().for_each(|kv| self.pair_fields("Prev", kv));
+    }
+    pub fn deletion(&mut self, reply: &pb::DeleteRangeResponse) {
+        self.line(format_args!("{}", reply.deleted));
+        reply.prev_kvs.iter().for_each(|kv| self.pair(kv));
+    }
+    pub fn deletion_fields(&mut self, reply: &pb::DeleteRangeResponse) {
+        self.header(&reply.header);
+        self.field("Deleted", reply.deleted);
+        reply.prev_kvs.iter().for_each(|kv| self.pair_fields("Prev", kv));
+    }
+}

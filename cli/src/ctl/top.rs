@@ -1,0 +1,95 @@
+//! `top`: the members side by side, as they are now.
+
+use super::connect::timeout;
+use super::survey::{Survey, Told};
+use super::{Ctl, Done, interrupted};
+use crate::print::{human_bytes, table};
+use clap::Args;
+use quorate::io::biased_select;
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+#[derive(Args)]
+pub struct Top {
+    /// Between two looks
+    #[arg(long, default_value = "2s", value_parser = timeout)]
+    interval: Duration,
+    /// Look once and end
+    #[arg(long)]
+    once: bool,
+}
+
+impl Top {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let mut interrupted = std::pin::pin!(interrupted()?);
+        let mut before = ctl.survey().await;
+        loop {
+            biased_select! {
+                () = interrupted.as_mut() => return Ok(()),
+                () = tokio::time::sleep(self.interval) => {},
+            }
+            let now = ctl.survey().await;
+            // To the upper left, and nothing below.
+            let clear =
+                if std::io::stdout().is_terminal() && !self.once { "\x1b[H\x1b[J" } else { "" };
+            say!("{clear}{}", show(&before, &now).trim_end());
+            if self.once {
+                return Ok(());
+            }
+            before = now;
+        }
+    }
+}
+
+fn show(before: &Survey, now: &Survey) -> String {
+    let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
+    let newest =
+        now.endpoints.iter().filter_map(|told| Some(told.status.as_ref().ok()?.raft_index));
+    let newest = newest.max().unwrap_or(0);
+    let row = |told: &Told| {
+        let id = told.id();
+        let name = now.members.iter().find(|member| member.id == id).map(|member| &member.name);
+        let name = name.cloned().unwrap_or_default();
+        let status = match &told.status {
+            Ok(status) => status,
+            Err(why) => {
+                let mut row = vec![told.endpoint.clone(), name, format!("away: {why}")];
+                row.resize(NAMES.len(), String::new());
+                return row;
+            }
+        };
+        let past = before.endpoints.iter().find(|past| past.endpoint == told.endpoint);
+        let rate = |metric: &str| {
+            let grown = told.sum(metric) - past.map_or(0.0, |past| past.sum(metric));
+            format!("{:.0}", grown.max(0.0) / seconds)
+        };
+        let took = |metric: &str| {
+            told.p99(metric, past).map_or("-".to_string(), |p99| format!("{:.0} ms", p99 * 1e3))
+        };
+        let role = match (status.leader == id, status.is_learner) {
+            (true, _) => "leader",
+            (false, true) => "learner",
+            (false, false) => "follower",
+        };
+        vec![
+            told.endpoint.clone(),
+            name,
+            role.to_string(),
+            (newest - status.raft_applied_index.min(newest)).to_string(),
+            rate("etcd_mvcc_put_total"),
+            rate("grpc_server_handled_total"),
+            took("etcd_disk_wal_fsync_duration_seconds"),
+            format!(
+                "{} of {}",
+                human_bytes(status.db_size_in_use.unsigned_abs()),
+                human_bytes(status.db_size_quota.unsigned_abs())
+            ),
+            human_bytes(told.sum("process_resident_memory_bytes") as u64),
+        ]
+    };
+    let rows: Vec<Vec<String>> = now.endpoints.iter().map(row).collect();
+    table(&NAMES, &rows)
+}
+
+const NAMES: [&str; 9] =
+    ["ENDPOINT", "NAME", "ROLE", "BEHIND", "PUTS/S", "CALLS/S", "SYNC P99", "STORE", "MEMORY"];

@@ -1,0 +1,210 @@
+//! `txn`: conditions, what happens if all of them hold, and what happens else; a line for each.
+
+use super::keys::{Del, Get, Put};
+use super::page::{Answer, Forms, Page, list, object};
+use super::{Ctl, Done, Failure, INVALID_INPUT, lease_id, number, parse};
+use crate::go_text;
+use clap::{Args, Parser};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use quorate::api::proto::etcdserverpb::request_op::Request;
+use quorate::api::proto::etcdserverpb::response_op::Response;
+use std::io::BufRead;
+
+#[derive(Args)]
+#[command(after_help = "\
+Three parts, each ended by an empty line:
+  mod(\"key1\") > \"0\"             version, create, mod, value or lease; =, !=, < or >
+
+  put key1 \"it was there\"       get, put and del as on the command line
+
+  put key1 \"it was not there\"
+")]
+pub struct Txn {
+    /// Say what is to be typed next
+    #[arg(short, long)]
+    interactive: bool,
+    #[arg(hide = true)]
+    args: Vec<String>,
+}
+
+/// A request as it is typed on a line.
+#[derive(Parser)]
+#[command(no_binary_name = true, disable_help_flag = true)]
+enum Typed {
+    Get(Get),
+    Put(Put),
+    Del(Del),
+}
+
+impl Txn {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        if !self.args.is_empty() {
+            return Err(Failure::usage("txn command does not accept argument"));
+        }
+        let mut lines = std::io::stdin().lock();
+        let compare = self.part("compares:", &mut lines, compare)?;
+        let success = self.part("success requests (get, put, del):", &mut lines, request)?;
+        let failure = self.part("failure requests (get, put, del):", &mut lines, request)?;
+        let request = pb::TxnRequest { compare, success, failure };
+        let reply = ctl.ask(request, async |kv, asked| kv.txn(asked).await).await?.into_inner();
+        ctl.print(&Forms {
+            fields: Some(&|page| fields(page, &reply)),
+            json: Some(json(&reply)),
+            ..Forms::of(&reply, &|page| simple(page, &reply))
+        })
+    }
+
+    fn part<T>(
+        &self,
+        prompt: &str,
+        lines: &mut impl BufRead,
+        parse: fn(&str) -> Result<T, String>,
+    ) -> Result<Vec<T>, Failure> {
+        if self.interactive {
+            say!("{prompt}");
+        }
+        let invalid = |why: String| Failure::new(INVALID_INPUT, why);
+        let mut all = Vec::new();
+        loop {
+            let mut line = String::new();
+            lines.read_line(&mut line).map_err(|error| invalid(error.to_string()))?;
+            match line.trim() {
+                "" if line.ends_with('\n') => return Ok(all),
+                "" => return Err(invalid("EOF".to_string())),
+                line => all.push(parse(line).map_err(invalid)?),
+            }
+        }
+    }
+}
+
+/// `mod("key") > "0"`
+fn compare(line: &str) -> Result<pb::Compare, String> {
+    let malformed = || format!("malformed comparison: {line}");
+    let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
+    let (key, rest) = go_text::unquote(rest.trim_start()).ok_or_else(malformed)?;
+    let rest = rest.trim_start().strip_prefix(')').ok_or_else(malformed)?.trim_start();
+    let (sign, value) = rest.split_at(rest.find([' ', '"']).ok_or_else(malformed)?);
+    let (value, _) = go_text::unquote(value.trim_start()).ok_or_else(malformed)?;
+    let result = match sign {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        "<" => CompareResult::Less,
+        ">" => CompareResult::Greater,
+        _ => return Err(malformed()),
+    };
+    let text = String::from_utf8_lossy(&value);
+    let invalid = |_| format!("invalid txn compare request: {line}");
+    let decimal = || number(&text).map_err(invalid);
+    let (target, union) = match target.trim() {
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(decimal()?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(decimal()?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(decimal()?)),
+        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.clone().into())),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(lease_id(&text).map_err(invalid)?)),
+        unknown => return Err(format!("{} (unknown target {unknown})", malformed())),
+    };
+    Ok(pb::Compare {
+        result: result as i32,
+        target: target as i32,
+        key: key.into(),
+        range_end: Vec::new().into(),
+        target_union: Some(union),
+    })
+}
+
+fn request(line: &str) -> Result<pb::RequestOp, String> {
+    let invalid = || format!("invalid txn request: {line}");
+    let words = go_text::words(line).ok_or_else(invalid)?;
+    if words.len() < 2 {
+        return Err(format!("invalid txn compare request: {line}"));
+    }
+    let typed: Typed = parse(words).map_err(|_| invalid())?;
+    let request = match &typed {
+        Typed::Get(get) => get.request().map(Request::RequestRange),
+        // Standard input is what is being read.
+        Typed::Put(put) => put.request(|| Ok(Vec::new())).map(Request::RequestPut),
+        Typed::Del(del) => del.request().map(Request::RequestDeleteRange),
+    };
+    Ok(pb::RequestOp { request: Some(request.map_err(|failure| failure.text)?) })
+}
+
+fn responses(reply: &pb::TxnResponse) -> impl Iterator<Item = &Response> {
+    reply.responses.iter().filter_map(|response| response.response.as_ref())
+}
+
+fn simple(page: &mut Page, reply: &pb::TxnResponse) {
+    page.line(format_args!("{}", if reply.succeeded { "SUCCESS" } else { "FAILURE" }));
+    for response in responses(reply) {
+        page.line(format_args!(""));
+        match response {
+            Response::ResponseRange(range) => page.range(range),
+            Response::ResponsePut(put) => page.put(put),
+            Response::ResponseDeleteRange(deletion) => page.deletion(deletion),
+            Response::ResponseTxn(txn) => simple(page, txn),
+        }
+    }
+}
+
+fn fields(page: &mut Page, reply: &pb::TxnResponse) {
+    page.header(&reply.header);
+    page.field("Succeeded", reply.succeeded);
+    for response in responses(reply) {
+        match response {
+            Response::ResponseRange(range) => page.range_fields(range),
+            Response::ResponsePut(put) => page.put_fields(put),
+            Response::ResponseDeleteRange(deletion) => page.deletion_fields(deletion),
+            Response::ResponseTxn(txn) => fields(page, txn),
+        }
+    }
+}
+
+fn json(reply: &pb::TxnResponse) -> String {
+    let response = |response: &Response| {
+        let named = match response {
+            Response::ResponseRange(range) => ("response_range", range.json()),
+            Response::ResponsePut(put) => ("response_put", put.json()),
+            Response::ResponseDeleteRange(gone) => ("response_delete_range", gone.json()),
+            Response::ResponseTxn(txn) => ("response_txn", json(txn)),
+        };
+        object(&[("Response", object(&[named]))])
+    };
+    let mut all = Vec::new();
+    all.extend(reply.header.as_ref().map(|header| ("header", header.json())));
+    all.extend(reply.succeeded.then(|| ("succeeded", "true".to_string())));
+    if !reply.responses.is_empty() {
+        all.push(("responses", list(responses(reply).map(response))));
+    }
+    object(&all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conditions() {
+        let compare = |line| compare(line).map(|compare| (compare.key, compare.target_union));
+        let key = bytes::Bytes::from_static(b"k");
+        assert_eq!(compare(r#"ver("k") = "3""#), Ok((key.clone(), Some(TargetUnion::Version(3)))));
+        assert_eq!(compare(r#"lease("k")>"1f""#), Ok((key, Some(TargetUnion::Lease(0x1f)))));
+        for wrong in
+            ["", "mod(k) > \"0\"", "mod(\"k\") > 0", "size(\"k\") > \"0\"", "mod(\"k\") ? \"0\""]
+        {
+            assert!(compare(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn requests() {
+        let Ok(pb::RequestOp { request: Some(Request::RequestPut(put)) }) =
+            request(r#"put "a b" 'c d' --prev-kv"#)
+        else {
+            panic!("a put");
+        };
+        assert_eq!((&put.key[..], &put.value[..], put.prev_kv), (&b"a b"[..], &b"c d"[..], true));
+        for wrong in ["put a", "get", "watch a", "put 'a", "put a b --lease=zz"] {
+            assert!(request(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Every port of the member, opened before anything is touched: a port in use or a certificate that
+//! is no use ends the start with nothing done, and who connects early waits.
+
+use super::config::Config;
+use quorate::api::server::{self, Endpoint, OpenPort, ServerOptions, Serves};
+use quorate::io::sockets::SocketOptions;
+use quorate::tls::{Guest, PeerNet, Port, Side, TlsOptions, net};
+use quorate::types::url::Url;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+pub struct Doors {
+    pub peers: PeerNet,
+    pub clients: ClientPorts,
+}
+
+pub struct ClientPorts {
+    pub open: Vec<OpenPort>,
+    pub options: ServerOptions,
+    /// Who speaks HTTP at the peers' ports.
+    pub strangers: mpsc::Receiver<Guest>,
+}
+
+impl Doors {
+    pub fn open(config: &Config) -> Result<Doors, String> {
+        let socket = SocketOptions { reuse_port: config.reuse_port };
+        let clients = endpoints(config);
+        let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
+        // Probes and scrapers ask without certificates, on a port of their own.
+        warn_of_plain(&config.client_tls, config.listen_client_urls.iter());
+        let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
+        warn_of_plain(&config.client_tls, of_keyspaces);
+        warn_of_plain(&config.peer_tls, config.listen_peer_urls.iter());
+        let options = ServerOptions {
+            secure: side(config, &config.client_tls, Port::Clients, &urls, false)?,
+            socket,
+            streams_max: config.concurrent_streams_max,
+            keepalive_interval: match config.keepalive.interval_ms {
+                0 => None,
+                ms => Some(Duration::from_millis(ms)),
+            },
+            keepalive_timeout: Duration::from_millis(config.keepalive.timeout_ms),
+        };
+        let open = server::open(&clients, &options)
+            .map_err(|error| format!("{error}; choose another --listen-client-urls or free it"))?;
+
+        let (guests, strangers) = net::guests();
+        let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
+        // Others may be reached by certificates even where this member listens without.
+        let mut known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
+        let dials = known.any(|url| url.scheme().is_secure());
+        let secure = side(config, &config.peer_tls, Port::Peers, &urls, dials)?;
+        let peers = PeerNet::new(secure, Some(guests));
+        for url in urls {
+            peers.bind(&url.address(), socket).map_err(|error| {
+                format!(
+                    "cannot listen at {url}: {error}; choose another --listen-peer-urls or free it"
+                )
+            })?;
+        }
+        Ok(Doors { peers, clients: ClientPorts { open, options, strangers } })
+    }
+}
+
+fn endpoints(config: &Config) -> Vec<Endpoint> {
+    // HTTP with ports of its own is not served at the others.
+    let main = match config.listen_client_http_urls.is_empty() {
+        true => Serves::Everything,
+        false => Serves::Grpc,
+    };
+    [
+        (&config.listen_client_urls, main),
+        (&config.listen_client_http_urls, Serves::Http),
+        (&config.listen_metrics_urls, Serves::Status),
+    ]
+    .into_iter()
+    .flat_map(|(urls, serves)| {
+        urls.iter().map(move |url| Endpoint { url: url.clone(), serves, keyspace: None })
+    })
+    .chain(config.listen_keyspace_urls.iter().map(|(name, url)| Endpoint {
+        url: url.clone(),
+        serves: Serves::Everything,
+        keyspace: Some(name.clone()),
+    }))
+    .collect()
+}
+
+fn warn_of_plain<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) {
+    for url in urls.filter(|url| options.is_on() && !url.scheme().is_secure()) {
+        tracing::warn!(
+            %url,
+            "scheme is http or unix while certificates are given for this side: they are not used \
+             here"
+        );
+    }
+}
+
+/// The certificates of one side, if any URL or the flags ask for them.
+fn side(
+    config: &Config,
+    options: &TlsOptions,
+    port: Port,
+    urls: &[&Url],
+    dials: bool,
+) -> Result<Option<Arc<Side>>, String> {
+    let prefix = if port == Port::Peers { "peer-" } else { "" };
+    if !dials && !urls.iter().any(|url| url.scheme().is_secure()) {
+        return Ok(None);
+    }
+    let folder = if port == Port::Peers { "peer" } else { "client" };
+    let named = urls.iter().filter(|url| !url.scheme().is_unix() && !url.host().is_empty());
+    let hosts: Vec<String> = named.map(|url| url.host().to_string()).collect();
+    let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
+    let side = Side::open(&options, port)
+        .map_err(|error| format!("--{prefix}cert-file and its neighbours: {error}"))?;
+    tracing::info!(
+        "cert-file" = ?options.cert_file,
+        "trusted-ca-file" = ?options.trusted_ca_file,
+        "client-cert-auth" = options.client_cert_auth,
+        "crl-file" = ?options.crl_file,
+        "starting with {folder} TLS"
+    );
+    Ok(Some(side))
+}

@@ -1,0 +1,525 @@
+//! What was typed: etcd's flags and `ETCD_*` variables, before anybody asks what they mean.
+//!
+//! `table` names every flag; help, environment and parsing come from it. The rules are those of
+//! Go's flags: one dash is as good as two, `--flag value` and `--flag=value` are the same, a
+//! switch needs no value, and the last one counts. A flag may instead be set as `ETCD_FLAG_NAME`;
+//! setting both is refused. Whatever is wrong is collected, so that all of it can be said at once.
+
+use super::Exit;
+use super::duration::nanos;
+use super::table::{FORGOTTEN, Flag, GROUPS, Part, V2, Value, flags};
+use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fmt::Write as _;
+
+/// Below this likeness (0 to 1) a known name is no guess at what a typo meant.
+const LIKENESS_MIN: f64 = 0.8;
+
+/// The flags that were set, by flag or by variable.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Typed {
+    values: BTreeMap<&'static str, String>,
+    /// What the operator should hear once the log is up.
+    pub warnings: Vec<String>,
+    /// Why it cannot be used, a sentence each.
+    pub problems: Vec<String>,
+}
+
+impl Typed {
+    /// What was typed for a flag of the table, if anything was.
+    pub fn given(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(String::as_str)
+    }
+    /// What was typed, or the default.
+    pub fn value(&self, name: &str) -> &str {
+        let default = || flags().find(|f| f.name == name).expect("a flag of the table").default;
+        self.given(name).unwrap_or_else(default)
+    }
+
+    /// Sets a flag by any of its names; false if nobody knows the name.
+    pub fn set(&mut self, name: &str, value: String) -> bool {
+        match find(name) {
+            Some(flag) => {
+                self.values.insert(flag.name, value);
+                true
+            }
+            None => FORGOTTEN.contains(&name),
+        }
+    }
+
+    /// Refuses what cannot be done without, and names in one warning all that nothing acts on.
+    pub(super) fn judge(&mut self) {
+        let mut idle = Vec::new();
+        for flag in flags() {
+            let Some(value) = self.values.get(flag.name) else { continue };
+            if V2.iter().any(|old| old.name == flag.name) {
+                let name = flag.name;
+                idle.push(format!(
+                    "--{name} is deprecated in 3.5 and will be decommissioned in 3.6."
+                ));
+                if flag.part == Part::Idle {
+                    continue;
+                }
+            }
+            if !asks(flag, value) {
+                continue;
+            }
+            match flag.part {
+                Part::Acts => {}
+                Part::Idle => idle.push(format!("--{}", flag.name)),
+                Part::Refused(remedy) => {
+                    self.problems
+                        .push(format!("--{}={value} is not supported: {remedy}", flag.name));
+                }
+            }
+        }
+        if !idle.is_empty() {
+            self.warnings.push(format!("flags without effect in quorate: {}", idle.join("; ")));
+        }
+    }
+}
+
+/// Whether a value asks for anything but what is so anyway.
+fn asks(flag: &Flag, value: &str) -> bool {
+    let same = match flag.value {
+        Value::Switch => truth(value) == truth(flag.default),
+        Value::Named("TIME") => nanos(value).is_some() && nanos(value) == nanos(flag.default),
+        Value::Named(_) => value == flag.default,
+    };
+    !same
+}
+
+/// A switch's value in the spellings that Go takes.
+pub fn truth(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
+/// A flag by its name, or by the one it had while it was an experiment.
+pub(super) fn find(name: &str) -> Option<&'static Flag> {
+    flags().find(|flag| flag.name == name).or_else(|| {
+        let name = name.strip_prefix("experimental-")?;
+        flags().find(|flag| flag.was_experimental && flag.name == name)
+    })
+}
+
+/// Every name that a flag is known by.
+fn names() -> impl Iterator<Item = String> {
+    flags().flat_map(|flag| {
+        let older = flag.was_experimental.then(|| format!("experimental-{}", flag.name));
+        std::iter::once(flag.name.to_string()).chain(older)
+    })
+}
+
+/// The known name that is most like this one, if any is.
+pub fn nearest(typo: &str) -> Option<String> {
+    let likeness = |name: String| (strsim::jaro_winkler(typo, &name), name);
+    let best = names().map(likeness).max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (best.0 >= LIKENESS_MIN).then_some(best.1)
+}
+
+fn env_name(flag: &str) -> String {
+    format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+/// Reads arguments (without the program's name) and environment. `Err` is what `--version`,
+/// `--help` and the commands that are not here print. Where a `--config-file` is named, nothing else
+/// counts.
+pub fn parse(
+    args: impl IntoIterator<Item = OsString>,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<Typed, Exit> {
+    let mut typed = Typed::default();
+    let mut args = args.into_iter().peekable();
+    if let Some(command @ ("gateway" | "grpc-proxy")) = args.peek().and_then(|arg| arg.to_str()) {
+        return Err(Exit::fail(
+            1,
+            format!(
+                "quorate: there is no {command} here: run \"etcd {command} start\" of any etcd 3.5 \
+                 or later in front of quorate, or point clients at the members\n"
+            ),
+        ));
+    }
+    while let Some(arg) = args.next() {
+        let arg = match arg.into_string() {
+            Ok(arg) => arg,
+            Err(bad) => {
+                typed.problems.push(format!("{bad:?} is not valid UTF-8"));
+                continue;
+            }
+        };
+        let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
+            typed.problems.push(format!("'{arg}' is not a valid flag"));
+            continue;
+        };
+        let (name, value) = match flag.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_string())),
+            None => (flag, None),
+        };
+        match name {
+            "version" => return Err(Exit::print(version())),
+            "help" | "h" => return Err(Exit::print(help())),
+            _ => {}
+        }
+        let is_switch = match find(name) {
+            Some(flag) => flag.value == Value::Switch,
+            None if FORGOTTEN.contains(&name) => true,
+            None => {
+                typed.problems.push(match nearest(name) {
+                    Some(near) => format!("unknown flag --{name}: is --{near} meant?"),
+                    None => format!("unknown flag --{name}: 'quorate --help' lists all flags"),
+                });
+                // What follows was meant as its value.
+                if value.is_none() {
+                    args.next_if(|next| !next.to_string_lossy().starts_with('-'));
+                }
+                continue;
+            }
+        };
+        let value = match value {
+            Some(value) => value,
+            None if is_switch => "true".to_string(),
+            None => match args.next().map(OsString::into_string) {
+                Some(Ok(value)) => value,
+                Some(Err(bad)) => {
+                    typed.problems.push(format!("--{name}: {bad:?} is not valid UTF-8"));
+                    continue;
+                }
+                None => {
+                    typed.problems.push(format!("--{name} needs a value"));
+                    continue;
+                }
+            },
+        };
+        typed.set(name, value);
+    }
+    let env: Vec<(OsString, OsString)> = env.into_iter().collect();
+    let by_env = || env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
+    let by_env = || by_env().and_then(|(_, path)| Some(path.to_str()?.to_string()));
+    let file = typed.given("config-file").map(str::to_string).or_else(by_env);
+    if let Some(path) = file.filter(|path| !path.is_empty()) {
+        let names = typed.values.keys().filter(|name| **name != "config-file");
+        let beside: Vec<String> = names.map(|name| format!("--{name}")).collect();
+        if !beside.is_empty() {
+            typed.warnings.push(format!(
+                "--config-file is all that counts; ignored beside it: {}",
+                beside.join(", ")
+            ));
+        }
+        typed.values = BTreeMap::from([("config-file", path)]);
+        return Ok(typed);
+    }
+    add_env(&mut typed, env);
+    typed.judge();
+    Ok(typed)
+}
+
+fn add_env(typed: &mut Typed, env: impl IntoIterator<Item = (OsString, OsString)>) {
+    let names: BTreeMap<String, String> = names().map(|name| (env_name(&name), name)).collect();
+    let by_flag: BTreeSet<&'static str> = typed.values.keys().copied().collect();
+    let mut set: Vec<(String, String)> = env
+        .into_iter()
+        .filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)))
+        .filter(|(k, _)| k.starts_with("ETCD_"))
+        .collect();
+    // A name of today comes after the one that it had as an experiment, and so it counts.
+    set.sort_by_key(|(k, _)| (!k.starts_with("ETCD_EXPERIMENTAL_"), k.clone()));
+    let mut unknown = Vec::new();
+    for (variable, value) in set {
+        let Some(name) = names.get(&variable) else {
+            unknown.push(variable);
+            continue;
+        };
+        if find(name).is_some_and(|flag| by_flag.contains(flag.name)) {
+            typed.problems.push(format!(
+                "conflicting environment variable \"{variable}\" is shadowed by corresponding \
+                 command-line flag (either unset environment variable or disable flag)"
+            ));
+            continue;
+        }
+        // An empty variable is an unset one, as in etcd.
+        if !value.is_empty() {
+            typed.set(name, value);
+        }
+    }
+    if !unknown.is_empty() {
+        typed.warnings.push(format!("unrecognized environment variable: {}", unknown.join(", ")));
+    }
+}
+
+/// etcd's four lines, which scripts parse, and one of ours.
+pub fn version() -> String {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    format!(
+        "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none ({})\nGo OS/Arch: {}/{arch}\n\
+         Quorate Version: {QUORATE_VERSION}\n",
+        option_env!("QUORATE_GIT_SHA").unwrap_or("none"),
+        env!("QUORATE_RUSTC"),
+        std::env::consts::OS,
+    )
+}
+
+pub fn help() -> String {
+    let mut out =
+        String::from("Usage: quorate [flags]\n\nEvery flag may also be set as ETCD_FLAG_NAME.\n");
+    for (heading, flags) in GROUPS {
+        write!(out, "\n{heading}:\n").expect("a String takes all");
+        for flag in *flags {
+            let head = match flag.value {
+                Value::Switch => format!("--{}", flag.name),
+                Value::Named(value) => format!("--{} {value}", flag.name),
+            };
+            let default = match flag.default {
+                "" => String::new(),
+                value => format!(" (default: {value})"),
+            };
+            let part = match flag.part {
+                Part::Acts => "",
+                Part::Idle => " [no effect]",
+                Part::Refused(_) => " [refused]",
+            };
+            writeln!(out, "  {head:<44} {}{default}{part}", flag.help).expect("a String takes all");
+        }
+    }
+    out.push_str("\nOthers:\n");
+    for (head, help) in
+        [("--version", "Print the version and end"), ("--help", "Print this and end")]
+    {
+        writeln!(out, "  {head:<44} {help}").expect("a String takes all");
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(args: &[&str], env: &[(&str, &str)]) -> Result<Typed, Exit> {
+        let env = env.iter().map(|(k, v)| (OsString::from(k), OsString::from(v)));
+        parse(args.iter().map(OsString::from), env)
+    }
+
+    fn problems(args: &[&str], env: &[(&str, &str)]) -> Vec<String> {
+        run(args, env).expect("nothing to print").problems
+    }
+
+    #[test]
+    fn all_spellings_are_one() {
+        for args in [
+            &["--name=a", "--quota-backend-bytes", "-1"][..],
+            &["-name", "a", "-quota-backend-bytes=-1"],
+            &["--name", "x", "--name", "a", "--quota-backend-bytes=-1"],
+        ] {
+            let typed = run(args, &[]).expect("valid");
+            assert_eq!(typed.given("name"), Some("a"), "{args:?}");
+            assert_eq!(typed.given("quota-backend-bytes"), Some("-1"), "{args:?}");
+        }
+        let typed = run(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "7"), ("HOME", "/")]).expect("valid");
+        assert_eq!(typed.value("quota-backend-bytes"), "7");
+        assert_eq!(typed.value("name"), "default");
+        assert!(typed.warnings.is_empty());
+    }
+
+    #[test]
+    fn a_flag_is_known_by_the_name_it_had_as_an_experiment() {
+        let progress = "watch-progress-notify-interval";
+        let typed = run(&["--experimental-watch-progress-notify-interval=5s"], &[]).expect("valid");
+        assert_eq!(typed.given(progress), Some("5s"));
+        let both = [
+            ("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "6s"),
+            ("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s"),
+        ];
+        assert_eq!(run(&[], &both).expect("valid").given(progress), Some("6s"));
+        assert_eq!(problems(&["--experimental-name=a"], &[]).len(), 1);
+    }
+
+    #[test]
+    fn beside_a_file_nothing_counts() {
+        let args = ["--config-file=a", "--name=b"];
+        let typed = run(&args, &[("ETCD_NAME", "c"), ("ETCD_NOPE", "d")]).expect("valid");
+        assert_eq!((typed.given("config-file"), typed.given("name")), (Some("a"), None));
+        assert_eq!((typed.warnings.len(), typed.problems.len()), (1, 0));
+        assert!(typed.warnings[0].ends_with("ignored beside it: --name"), "{:?}", typed.warnings);
+        let typed = run(&["--name=b"], &[("ETCD_CONFIG_FILE", "e")]).expect("valid");
+        assert_eq!((typed.given("config-file"), typed.given("name")), (Some("e"), None));
+    }
+
+    #[test]
+    fn flag_and_variable_together_are_refused() {
+        assert_eq!(
+            problems(&["--name=a"], &[("ETCD_NAME", "b")]),
+            ["conflicting environment variable \"ETCD_NAME\" is shadowed by corresponding \
+              command-line flag (either unset environment variable or disable flag)"]
+        );
+    }
+
+    #[test]
+    fn unknown_variables_are_one_warning() {
+        let env = [("ETCD_NOPE", "1"), ("ETCD_NAME", ""), ("ETCD_ALSO_NOT", "1")];
+        let typed = run(&[], &env).expect("valid");
+        assert_eq!(typed.warnings, ["unrecognized environment variable: ETCD_ALSO_NOT, ETCD_NOPE"]);
+        assert_eq!(typed.given("name"), None);
+    }
+
+    #[test]
+    fn all_that_is_wrong_is_said_at_once() {
+        let wrong = [
+            "--nmae=a",
+            "serve",
+            "--client-certauth",
+            "--zzz",
+            "value-of-it",
+            "--discovery=http://x",
+            "--proxy=on",
+            "--data-dir",
+        ];
+        let all = problems(&wrong, &[]);
+        let parts = [
+            "unknown flag --nmae: is --name meant?",
+            "'serve' is not a valid flag",
+            "is --client-cert-auth meant?",
+            "unknown flag --zzz: 'quorate --help'",
+            "--data-dir needs a value",
+            "--discovery=http://x is not supported: list the members in --initial-cluster",
+            "--proxy=on is not supported",
+        ];
+        assert_eq!(all.len(), parts.len(), "{all:?}");
+        for (problem, part) in all.iter().zip(parts) {
+            assert!(problem.contains(part), "{problem} lacks {part}");
+        }
+        // As in Go, a switch's value needs the equals sign.
+        assert_eq!(problems(&["--pre-vote", "false"], &[]), ["'false' is not a valid flag"]);
+    }
+
+    #[test]
+    fn what_has_no_effect_is_one_warning_and_defaults_are_none() {
+        let typed = run(&["--max-wals", "9", "--enable-pprof", "--vv"], &[]).expect("valid");
+        assert_eq!(typed.warnings, ["flags without effect in quorate: --enable-pprof; --max-wals"]);
+        let defaults = [
+            "--pre-vote",
+            "--max-wals=5",
+            "--enable-pprof=F",
+            "--compaction-sleep-interval=0.01s",
+            "--logger=zap",
+        ];
+        assert_eq!(run(&defaults, &[]).expect("valid").warnings, [""; 0]);
+        // As etcd 3.5 says of what belongs to v2, whatever is asked for.
+        let typed = run(&["--enable-v2=false", "--proxy=off"], &[]).expect("valid");
+        assert_eq!((typed.warnings.len(), typed.problems.len()), (1, 0));
+        for flag in ["--enable-v2", "--proxy"] {
+            let told = format!("{flag} is deprecated in 3.5 and will be decommissioned in 3.6.");
+            assert!(typed.warnings[0].contains(&told), "{:?}", typed.warnings);
+        }
+    }
+
+    #[test]
+    fn commands_that_are_not_here_are_named() {
+        for command in ["gateway", "grpc-proxy"] {
+            let exit = run(&[command, "start", "--endpoints=x"], &[]).expect_err("not here");
+            assert_eq!(exit.code, 1);
+            assert!(exit.err.contains(&format!("there is no {command} here")), "{}", exit.err);
+        }
+    }
+
+    #[test]
+    fn version_prints_etcds_lines() {
+        for args in [["--version"], ["-version"]] {
+            let exit = run(&args, &[]).expect_err("prints and ends");
+            assert_eq!(exit.code, 0);
+            let starts = [
+                "etcd Version: 3.6.",
+                "Git SHA: ",
+                "Go Version: none (rustc ",
+                "Go OS/Arch: linux/",
+            ];
+            for (line, start) in exit.out.lines().zip(starts) {
+                assert!(line.starts_with(start), "{line}");
+            }
+            assert_eq!(exit.out.lines().count(), 5);
+        }
+    }
+
+    #[test]
+    fn help_names_every_flag() {
+        let exit = run(&["-h"], &[]).expect_err("prints and ends");
+        for flag in flags() {
+            assert!(exit.out.contains(&format!("--{} ", flag.name)), "{}", flag.name);
+        }
+    }
+
+    #[test]
+    fn the_documentation_names_every_flag() {
+        let page = include_str!("../../docs/compatibility.md");
+        for flag in flags() {
+            assert!(page.contains(&format!("`{}`", flag.name)), "{}", flag.name);
+        }
+    }
+
+    /// The flags of etcd 3.5.30, and what 3.6 and 3.7 have besides.
+    const ETCDS: &str = "
+        advertise-client-urls auth-token auth-token-ttl auto-compaction-mode
+        auto-compaction-retention auto-tls backend-batch-interval backend-batch-limit
+        backend-bbolt-freelist-type bcrypt-cost bootstrap-defrag-threshold-megabytes
+        cert-file cipher-suites client-cert-allowed-hostname client-cert-auth
+        client-cert-file client-crl-file client-key-file cluster-active-size
+        cluster-remove-delay cluster-sync-interval compact-hash-check-time
+        compaction-batch-limit compaction-sleep-interval config config-file
+        corrupt-check-time cors data-dir disable-log-sampling discovery discovery-cacert
+        discovery-cert discovery-dial-timeout discovery-endpoints discovery-fallback
+        discovery-insecure-skip-tls-verify discovery-insecure-transport
+        discovery-keepalive-time discovery-keepalive-timeout discovery-key
+        discovery-password discovery-proxy discovery-request-timeout discovery-srv
+        discovery-srv-name discovery-token discovery-user distributed-tracing-address
+        distributed-tracing-instance-id distributed-tracing-sampling-rate
+        distributed-tracing-service-name downgrade-check-time election-timeout
+        enable-distributed-tracing enable-grpc-gateway enable-log-rotation enable-pprof
+        enable-v2 experimental-bootstrap-defrag-threshold-megabytes
+        experimental-compact-hash-check-enabled experimental-compact-hash-check-time
+        experimental-compaction-batch-limit experimental-compaction-sleep-interval
+        experimental-corrupt-check-time experimental-distributed-tracing-address
+        experimental-distributed-tracing-instance-id
+        experimental-distributed-tracing-sampling-rate
+        experimental-distributed-tracing-service-name experimental-downgrade-check-time
+        experimental-enable-distributed-tracing experimental-enable-lease-checkpoint
+        experimental-enable-lease-checkpoint-persist experimental-enable-v2v3
+        experimental-initial-corrupt-check experimental-max-learners
+        experimental-memory-mlock experimental-peer-skip-client-san-verification
+        experimental-snapshot-catchup-entries experimental-stop-grpc-service-on-defrag
+        experimental-txn-mode-write-with-shared-buffer experimental-warning-apply-duration
+        experimental-warning-unary-request-duration
+        experimental-watch-progress-notify-interval feature-gates force force-new-cluster
+        grpc-keepalive-interval grpc-keepalive-min-time grpc-keepalive-timeout
+        heartbeat-interval host-whitelist initial-advertise-peer-urls initial-cluster
+        initial-cluster-state initial-cluster-token initial-election-tick-advance key-file
+        listen-client-http-urls listen-client-urls listen-metrics-urls listen-peer-urls
+        log-format log-level log-outputs log-rotation-config-json logger
+        max-concurrent-streams max-learners max-request-bytes max-result-buffer
+        max-retry-attempts max-snapshots max-txn-ops max-wals memory-mlock metrics name
+        peer-auto-tls peer-cert-allowed-cn peer-cert-allowed-hostname peer-cert-file
+        peer-client-cert-auth peer-client-cert-file peer-client-key-file peer-crl-file
+        peer-election-timeout peer-heartbeat-interval peer-key-file
+        peer-skip-client-san-verification peer-trusted-ca-file pre-vote proxy
+        proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval
+        proxy-write-timeout quota-backend-bytes raft-read-timeout raft-write-timeout
+        retry-interval self-signed-cert-validity snapshot snapshot-catchup-entries
+        snapshot-count socket-reuse-address socket-reuse-port strict-reconfig-check
+        tls-max-version tls-min-version trusted-ca-file unsafe-no-fsync v v2-deprecation
+        vv wal-dir warning-apply-duration warning-unary-request-duration
+        watch-progress-notify-interval
+    ";
+
+    #[test]
+    fn every_flag_of_etcd_is_known() {
+        for name in ETCDS.split_whitespace() {
+            assert!(find(name).is_some() || FORGOTTEN.contains(&name), "{name}");
+        }
+    }
+}

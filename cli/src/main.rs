@@ -1,0 +1,35 @@
+//! The server and its tools: which of them a process is, its name says (a link is enough), or its first word.
+
+use quorate_cli::{self as cli, Exit, Tool};
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    let (tool, args) = Tool::of(std::env::args_os().collect());
+    match tool {
+        Tool::Server => serve(args),
+        Tool::Ctl => cli::ctl::run(args).finish(),
+        Tool::Utl => cli::utl::run(args).finish(),
+    }
+}
+
+fn serve(args: Vec<OsString>) -> ExitCode {
+    let (config, warnings) = match cli::server_config(args.into_iter().skip(1), std::env::vars_os())
+    {
+        Ok(checked) => checked,
+        Err(exit) => return exit.finish(),
+    };
+    if let Err(error) = cli::logging::install(&config.log) {
+        return Exit::fail(1, format!("quorate: {error}\n")).finish();
+    }
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    match cli::serve::serve(&config) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            let code = if failure.is_final { cli::FINAL } else { 1 };
+            Exit::fail(code, format!("quorate: {}\n", failure.text)).finish()
+        }
+    }
+}

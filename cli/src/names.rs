@@ -1,0 +1,121 @@
+//! Whether URLs mean the same place. As in etcd, host names are resolved before they are compared,
+//! and a name that cannot be resolved yet is asked for again: at a machine's start the network may
+//! come up later than the member.
+
+use quorate::io::Io;
+use quorate::types::url::Url;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
+use std::time::Duration;
+
+/// How long names are asked for, and the time between two attempts.
+const PATIENCE: Duration = Duration::from_secs(10);
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// The addresses of the names that were looked up.
+#[derive(Debug, Default)]
+pub struct Names {
+    known: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl Names {
+    /// Looks the URLs' hosts up. Blocks the thread: for a member that has not started yet.
+    pub async fn learn(&mut self, urls: impl IntoIterator<Item = &Url>, io: &Io) {
+        let mut open: Vec<&Url> = urls.into_iter().filter(|url| !self.knows(url)).collect();
+        let until = io.clock.now() + PATIENCE;
+        while !open.is_empty() {
+            let mut failure = None;
+            open.retain(|url| match (url.host(), url.port()).to_socket_addrs() {
+                Ok(found) => {
+                    let found = found.map(|address| address.ip().to_canonical()).collect();
+                    self.known.insert(url.host().to_string(), found);
+                    false
+                }
+                Err(error) => {
+                    failure = Some((url.to_string(), error));
+                    true
+                }
+            });
+            let Some((url, error)) = failure else { return };
+            if io.clock.now() >= until {
+                tracing::warn!(url, %error, "failed to resolve URL Host; it is compared as text");
+                return;
+            }
+            tracing::warn!(url, %error, "failed to resolve URL Host; it is tried again");
+            io.clock.sleep_until(io.clock.now() + ASK_AGAIN).await;
+        }
+    }
+
+    fn knows(&self, url: &Url) -> bool {
+        url.scheme().is_unix()
+            || literal(url.host()).is_some()
+            || self.known.contains_key(url.host())
+    }
+
+    fn addresses(&self, host: &str) -> Vec<IpAddr> {
+        literal(host)
+            .map_or_else(|| self.known.get(host).cloned().unwrap_or_default(), |ip| vec![ip])
+    }
+
+    fn is_same(&self, a: &Url, b: &Url) -> bool {
+        if a.scheme() != b.scheme() || a.port() != b.port() {
+            return false;
+        }
+        let there = self.addresses(b.host());
+        // A host may have several addresses: one in common will do.
+        a.host() == b.host() || self.addresses(a.host()).iter().any(|ip| there.contains(ip))
+    }
+
+    /// Whether both lists are the same places, in any order.
+    pub fn same(&self, a: &[Url], b: &[Url]) -> bool {
+        let mut left: Vec<&Url> = b.iter().collect();
+        a.len() == b.len()
+            && a.iter().all(|url| {
+                let at = left.iter().position(|other| self.is_same(url, other));
+                at.map(|at| left.swap_remove(at)).is_some()
+            })
+    }
+}
+
+/// What needs no look-up. `localhost` is this machine whatever the resolver says.
+fn literal(host: &str) -> Option<IpAddr> {
+    if host == "localhost" {
+        return Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    }
+    host.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn same(names: &Names, a: &str, b: &str) -> bool {
+        let urls = |text: &str| -> Vec<Url> {
+            text.split(' ').map(|url| Url::parse(url).expect("a URL")).collect()
+        };
+        names.same(&urls(a), &urls(b))
+    }
+
+    #[test]
+    fn places_are_compared_and_not_texts() {
+        let mut names = Names::default();
+        names.known.insert("a".into(), vec![[10, 0, 0, 9].into(), [10, 0, 0, 1].into()]);
+        for (a, b, expected) in [
+            ("http://a:1", "http://10.0.0.1:1", true),
+            ("http://a:1", "http://10.0.0.1:2", false),
+            ("http://a:1", "https://a:1", false),
+            ("http://a:1", "http://10.0.0.2:1", false),
+            ("http://localhost:1", "http://127.0.0.1:1", true),
+            ("http://[::ffff:10.0.0.1]:1", "http://10.0.0.1:1", true),
+            ("http://[::1]:1", "http://[0:0:0:0:0:0:0:1]:1", true),
+            ("http://unknown:1", "http://unknown:1", true),
+            ("http://unknown:1", "http://other:1", false),
+            ("http://b:1 http://a:1", "http://10.0.0.1:1 http://b:1", true),
+            ("http://a:1 http://a:1", "http://a:1 http://b:1", false),
+            ("http://a:1", "http://a:1 http://b:1", false),
+        ] {
+            assert_eq!(same(&names, a, b), expected, "{a} and {b}");
+            assert_eq!(same(&names, b, a), expected, "{b} and {a}");
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! What the log says first and last: which program with which settings, and why it ends. Phrases
+//! and field names are etcd's.
+
+use super::config::{ClusterState, Config, joined};
+use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
+use std::time::Duration;
+
+/// `initialized`: the data directory holds a member already, and decides who this is.
+pub fn starting(config: &Config, initialized: bool) {
+    let members: Vec<String> = config
+        .initial_cluster
+        .iter()
+        .flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)))
+        .collect();
+    let state = match config.cluster_state {
+        ClusterState::New => "new",
+        ClusterState::Existing => "existing",
+    };
+    tracing::info!(
+        "quorate-version" = QUORATE_VERSION,
+        "etcd-version" = ETCD_VERSION,
+        arch = std::env::consts::ARCH,
+        "max-cpu-available" = std::thread::available_parallelism().map_or(0, usize::from),
+        "member-initialized" = initialized,
+        name = config.name,
+        "data-dir" = %config.data_dir.display(),
+        "heartbeat-interval" = ?Duration::from_millis(config.heartbeat_ms),
+        "election-timeout" = ?Duration::from_millis(config.election_ms),
+        "snapshot-count" = config.snapshot_count,
+        "initial-advertise-peer-urls" = joined(&config.advertise_peer_urls),
+        "listen-peer-urls" = joined(&config.listen_peer_urls),
+        "advertise-client-urls" = joined(&config.advertise_client_urls),
+        "listen-client-urls" = joined(&config.listen_client_urls),
+        "initial-cluster" = members.join(","),
+        "initial-cluster-state" = state,
+        "initial-cluster-token" = config.cluster_token,
+        "quota-backend-bytes" = config.quota_bytes.unwrap_or(0),
+        "max-request-bytes" = config.request_bytes_max,
+        "max-txn-ops" = config.txn_ops_max,
+        "cache-bytes" = config.cache_bytes,
+        "client-threads" = config.client_threads,
+        "starting an etcd server"
+    );
+}
+
+pub fn closing(config: &Config) {
+    tracing::info!(
+        name = config.name,
+        "data-dir" = %config.data_dir.display(),
+        "closing etcd server"
+    );
+}
+
+/// `cause` is what the process ends with, if not in good order.
+pub fn closed(config: &Config, cause: Option<&str>) {
+    let (name, dir) = (&config.name, config.data_dir.display());
+    match cause {
+        None => tracing::info!(name, "data-dir" = %dir, "closed etcd server"),
+        Some(cause) => tracing::error!(name, "data-dir" = %dir, cause, "closed etcd server"),
+    }
+}

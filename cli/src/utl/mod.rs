@@ -1,0 +1,192 @@
+//! `quorateutl`: what is done with files while no server uses them. Commands, flags and output of
+//! `snapshot` and `hashkv` are etcdutl's.
+
+mod follow;
+mod place;
+mod restore;
+mod snapshot;
+mod verify;
+
+pub(super) use place::temporary;
+
+use super::ctl::page::Format;
+use super::ctl::parse;
+use super::print::human_bytes;
+use super::progress::Reading;
+use super::{Exit, manual};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use quorate::io::{Disk, OsDisk};
+use quorate::node::boot;
+use quorate::node::rewrite::rewrite;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+#[derive(Parser)]
+#[command(name = "quorateutl", about = "Works on quorate's and etcd's files")]
+#[command(infer_subcommands = true)]
+struct Typed {
+    /// How to print: simple, fields, json or table
+    #[arg(short, long, global = true, default_value = "simple")]
+    write_out: String,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Print the version
+    Version,
+    /// Print a script that completes commands in a shell
+    Completion { shell: clap_complete::Shell },
+    /// Write man pages and completions of the server and its tools into a directory
+    #[command(hide = true)]
+    Manual { dir: PathBuf },
+    /// Read the whole store of a data directory and check it
+    Verify {
+        /// What the server is given as --data-dir; no server may be running on it
+        data_dir: PathBuf,
+    },
+    /// Give back the free space in the file of a stopped member's store (of a running one: etcdctl defrag)
+    Defrag {
+        /// What the server is given as --data-dir
+        #[arg(long)]
+        data_dir: PathBuf,
+    },
+    /// Make a data directory fit for another version: there is nothing to do, they all have one form
+    Migrate {
+        /// What the server is given as --data-dir
+        #[arg(long)]
+        data_dir: PathBuf,
+        /// The version that it is for, as 3.6
+        #[arg(long)]
+        target_version: String,
+        /// Taken, and without effect
+        #[arg(long)]
+        force: bool,
+    },
+    /// Backups: look at one, make a member of one, make one of a member that is stopped
+    #[command(subcommand)]
+    Snapshot(Snapshot),
+    /// Continuous backups: every revision of a running cluster, quorate's or etcd's
+    #[command(subcommand)]
+    Backup(follow::Backup),
+    /// Print the hash over the history of a backup, as the HashKV RPC gives it
+    Hashkv {
+        /// A snapshot, or a copy of a server's member/snap/db
+        file: PathBuf,
+        /// The newest revision to hash; 0 is the newest that there is
+        #[arg(long, default_value_t = 0)]
+        rev: i64,
+    },
+}
+
+#[derive(Subcommand)]
+enum Snapshot {
+    /// Print what a backup holds: hash, revision, total keys, total size
+    Status {
+        /// A snapshot, or a copy of a server's member/snap/db
+        file: PathBuf,
+    },
+    /// Make the data directory of a new cluster's member
+    Restore(Box<restore::Restore>),
+    /// Write a snapshot of a member that is stopped, its log included (of a running one:
+    /// quoratectl snapshot save)
+    Save {
+        /// The file to write; it must not exist
+        file: PathBuf,
+        /// What the server is given as --data-dir
+        #[arg(long)]
+        data_dir: PathBuf,
+        /// What the server is given as --wal-dir
+        #[arg(long)]
+        wal_dir: Option<PathBuf>,
+    },
+}
+
+/// Runs the command line (program name first) and says how the process should end.
+pub fn run(args: Vec<OsString>) -> Exit {
+    let version = super::tool_version(&args, "quorateutl");
+    let typed = match parse::<Typed>(args) {
+        Ok(typed) => typed,
+        Err(error) if !error.use_stderr() => return Exit::print(error.to_string()),
+        Err(error) => return Exit::fail(1, error.to_string()),
+    };
+    typed.run(version).unwrap_or_else(|error| Exit::fail(1, format!("Error: {error}\n")))
+}
+
+/// For its manual.
+pub fn command() -> clap::Command {
+    Typed::command()
+}
+
+/// Versions of the API whose members may be started on one data directory.
+const VERSIONS: [&str; 3] = ["3.5", "3.6", "3.7"];
+
+fn migrate(disk: &Arc<dyn Disk>, data_dir: &Path, target: &str) -> Result<Exit, String> {
+    let found = boot::whose(disk, data_dir, None).map_err(|error| error.to_string())?;
+    if found.is_none() {
+        return Err(format!("there is no member in {}", data_dir.display()));
+    }
+    if !VERSIONS.contains(&target) {
+        return Err(format!("wrong target version {target}: it is one of {}", VERSIONS.join(", ")));
+    }
+    Ok(Exit::print("storage version up-to-date\n"))
+}
+
+/// With its directory, which has to be synced when a file in it is new.
+fn absolute(path: &Path) -> Result<PathBuf, String> {
+    std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+impl Typed {
+    fn run(&self, version: String) -> Result<Exit, String> {
+        let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+        let format = Format::named(&self.write_out)?;
+        match &self.command {
+            Command::Version => Ok(Exit::print(format!("{version}\n"))),
+            Command::Completion { shell } => Ok(Exit::print(manual::completion(command(), *shell))),
+            Command::Manual { dir } => match manual::write(dir) {
+                Ok(()) => Ok(Exit::print("")),
+                Err(error) => Err(format!("{}: {error}", dir.display())),
+            },
+            Command::Migrate { data_dir, target_version, .. } => {
+                migrate(&disk, data_dir, target_version)
+            }
+            Command::Verify { data_dir } => {
+                let _shown = Reading::of("verify", &data_dir.join("member/snap/db"), 1);
+                verify::verify(disk, data_dir).map_err(|error| error.to_string())
+            }
+            Command::Defrag { data_dir } => {
+                let done = rewrite(&disk, data_dir).map_err(|error| error.to_string())?;
+                let [before, after] = [done.0, done.1].map(human_bytes);
+                let directory = data_dir.display();
+                Ok(Exit::print(format!(
+                    "finished defragmenting directory {directory}: {before} before, {after} now\n"
+                )))
+            }
+            Command::Hashkv { file, rev } => snapshot::hash(&disk, &absolute(file)?, *rev, format),
+            Command::Snapshot(Snapshot::Status { file }) => snapshot::status(&disk, file, format),
+            Command::Snapshot(Snapshot::Save { file, data_dir, wal_dir }) => {
+                snapshot::save(&disk, &absolute(file)?, data_dir, wal_dir.as_deref())
+            }
+            Command::Snapshot(Snapshot::Restore(restore)) => restore.run(),
+            Command::Backup(backup) => backup.run(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands() {
+        let run = |args: &[&str]| run(args.iter().map(OsString::from).collect()).code;
+        assert_eq!(run(&["quorateutl", "version"]), 0);
+        assert_eq!(run(&["quorateutl", "nonsense"]), 1);
+        assert_eq!(run(&["quorateutl", "verify", "/nowhere/at/all"]), 1);
+        assert_eq!(run(&["quorateutl", "snapshot", "status", "/nowhere/at/all"]), 1);
+        assert_eq!(run(&["quorateutl", "snapshot", "status"]), 1);
+    }
+}
