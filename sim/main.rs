@@ -47,6 +47,12 @@ mod world;
 
 use std::process::ExitCode;
 
+fn repository() -> &'static std::path::Path {
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("sim/ lies in the repository")
+}
+
 fn main() -> ExitCode {
+    // Cargo begins in sim/; whoever names a tape or a trace stands above it.
+    std::env::set_current_dir(repository()).expect("the repository is there");
     run::main()
 }

@@ -316,6 +316,7 @@ impl Plan {
             save_gap_ms: pick(draws, &[0, 200, 1_000]),
             idle_ms: pick(draws, &[100, 1_000, 10_000, u64::MAX / 2]),
             compact_entries: pick(draws, &[3, 16, 16, 512]),
+            turn_entries: pick(draws, &[1, 3, 64]),
         }
     }
     /// For how long at a time clients leave a further group alone during the chaos, if they do.

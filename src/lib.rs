@@ -7,11 +7,6 @@
 //! Flags, tools and the program itself are in the package `cli/`. What only tests, benches and the simulator need comes
 //! with the feature `inside`.
 
-#[cfg(all(feature = "sim", not(madsim)))]
-compile_error!(
-    "feature `sim` needs `--cfg madsim`: unset RUSTFLAGS and run from the repository root"
-);
-
 // L0: plain values every other layer speaks in.
 pub mod types;
 // L1: bytes <-> values, and the edge to the operating system.

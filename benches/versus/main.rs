@@ -87,6 +87,8 @@ struct Options {
 
 fn main() {
     floor::serve_if_asked();
+    // Cargo begins in cli/.
+    std::env::set_current_dir(harness::repository()).expect("the repository is there");
     let options = Options::parse();
     if !options.plot.is_empty() {
         return plot::draw(&options.plot);

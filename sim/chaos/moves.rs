@@ -30,12 +30,14 @@ impl World {
         let mark =
             |zone, is_drained| PlaceCommand::Mark { member, zone, is_drained, is_full: None };
         let group = placed.get(rng.below(placed.len().max(1) as u64) as usize);
-        let command = match (group, rng.below(10)) {
+        let command = match (group, rng.below(11)) {
             (None, _) | (_, 0) => creation(rng.below(3), copies),
             (_, 1 | 2) => mark(None, Some(!root.catalogue.is_drained(member) && rng.chance(1, 2))),
             (_, 3) => mark(Some(rng.below(2).to_string()), None),
             (Some(&group), 4) => PlaceCommand::Want { group, copies, pins: Members::new() },
             (Some(&group), 5 | 6) => PlaceCommand::Want { group, copies: 1, pins: [member].into() },
+            // As after a burst of writes: its leader lets it fade.
+            (Some(&group), 10) => PlaceCommand::Weigh { group, weight: rng.below(5) as u16 },
             (Some(&group), _) => {
                 PlaceCommand::Want { group, copies: some.len() as u64, pins: some }
             }

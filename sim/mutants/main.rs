@@ -30,7 +30,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("sim/ lies in the repository")
+        .to_owned()
 }
 
 fn mutants(root: &Path) -> Result<Vec<list::Mutant>, String> {

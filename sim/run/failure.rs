@@ -44,7 +44,7 @@ pub fn commit() -> &'static str {
     COMMIT.get_or_init(|| {
         let git = |args: &[&str]| {
             let out = Command::new("git")
-                .args(["-C", env!("CARGO_MANIFEST_DIR")])
+                .current_dir(crate::repository())
                 .args(args)
                 .output()
                 .ok()
@@ -71,7 +71,7 @@ fn is_older_than_sources() -> bool {
         };
         entries.filter_map(time).max()
     }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = crate::repository();
     let sources = ["src", "sim"].iter().filter_map(|dir| newest(&root.join(dir))).max();
     let exe = std::env::current_exe().and_then(std::fs::metadata).and_then(|m| m.modified());
     matches!((sources, exe), (Some(sources), Ok(exe)) if sources > exe)

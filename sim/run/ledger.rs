@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// How often a run that goes on enters what it has played.
 const EVERY: Duration = Duration::from_secs(600);
 
-pub const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/sim/ledger.txt");
+pub const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ledger.txt");
 
 /// The first seed from `from` on that no line of this tier has.
 pub fn next_seed(tier: &str, from: u64) -> u64 {

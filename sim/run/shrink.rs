@@ -309,7 +309,7 @@ impl Search {
     fn finish(self, took: Duration) -> ExitCode {
         let name = self.seed.to_string().replace(['/', ':'], "-");
         // Not there where cargo builds elsewhere.
-        let folder = format!("{}/target", env!("CARGO_MANIFEST_DIR"));
+        let folder = format!("{}/target", crate::repository().display());
         let path = format!("{folder}/seed-{name}.tape");
         let text = format!(
             "# seed {} shrunk on commit {}: [{}]\n{}",

@@ -9,6 +9,7 @@ use super::race::{First, race};
 use super::rpc::Line;
 use super::story::lock;
 use super::stranger;
+use super::tenants::Tenant;
 use super::watch::Watcher;
 use super::world::{Role, World};
 use crate::faults::Fault;
@@ -16,6 +17,7 @@ use crate::history::Call;
 use crate::plan::{MS, SECOND, everything};
 use crate::rules::is_spoilt;
 use crate::safety::{Checked, Violation, broken, ensure};
+use madsim::task::JoinHandle;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -31,7 +33,7 @@ const LOOK_US: u64 = 20 * MS;
 pub struct Finale {
     pub world: Arc<World>,
     pub watchers: Vec<Arc<Watcher>>,
-    pub clients: Vec<madsim::task::JoinHandle<()>>,
+    pub clients: Vec<JoinHandle<()>>,
     lines: Arc<Mutex<Prng>>,
 }
 
@@ -39,7 +41,7 @@ impl Finale {
     pub fn new(
         world: Arc<World>,
         watchers: Vec<Arc<Watcher>>,
-        clients: Vec<madsim::task::JoinHandle<()>>,
+        clients: Vec<JoinHandle<()>>,
     ) -> Finale {
         let lines = Arc::new(Mutex::new(world.plan.stream("finale-lines")));
         Finale { world, watchers, clients, lines }
@@ -59,7 +61,7 @@ impl Finale {
         Line::new(self.world.clone(), host, self.lines.clone())
     }
 
-    pub async fn play(mut self) -> Checked {
+    pub async fn play(mut self, living: Vec<JoinHandle<Result<Tenant, Violation>>>) -> Checked {
         let world = self.world.clone();
         world.story.note(|| "everything heals".to_owned());
         world.fabric.heal_all();
@@ -82,6 +84,17 @@ impl Finale {
             let _ = client.await;
         }
         self.serve_again().await?;
+        let mut tenants = Vec::new();
+        self.serves_tenants(async {
+            for tenant in living {
+                tenants.push(tenant.await.expect("nobody ends it")?);
+            }
+            match &tenants[..] {
+                [one, other] => one.flood(other).await,
+                _ => Ok(()),
+            }
+        })
+        .await?;
         if world.plan.on(Fault::ForeignPeer) {
             self.foreign_in_the_calm().await?;
         }
@@ -100,9 +113,22 @@ impl Finale {
             world.start(host, Role::Member);
         }
         self.serve_again().await?;
+        for tenant in &tenants {
+            self.serves_tenants(tenant.look()).await?;
+        }
         self.settle().await?;
         self.compare().await?;
         self.stop_all().await
+    }
+
+    /// They may have all of their lives before them.
+    async fn serves_tenants(&self, asked: impl Future<Output = Checked>) -> Checked {
+        match race(asked, self.world.sleep_us(3 * self.bound_us())).await {
+            First::A(checked) => checked,
+            First::B(()) => {
+                broken!("no-service", format!("a tenant waits in the calm\n  {}", self.states()))
+            }
+        }
     }
 
     async fn wait(&self, what: impl Fn() -> bool) -> bool {

@@ -67,11 +67,15 @@ fn response(outcome: &Outcome, header: &pb::ResponseHeader) -> Option<Told> {
     })
 }
 
+type Log = BTreeMap<LogIndex, (Term, u64, usize)>;
+
 #[derive(Default)]
 pub struct Judge {
     pub history: History,
     /// Each committed entry, by whoever applied it first.
-    log: BTreeMap<LogIndex, (Term, u64, usize)>,
+    log: Log,
+    /// The same of further groups, whose answers `tenants` judges.
+    further: BTreeMap<GroupId, Log>,
     /// HashKV by (revision, compacted revision), and who told it first.
     hashes: BTreeMap<(i64, i64), (u32, usize)>,
 }
@@ -102,7 +106,9 @@ impl Judge {
     /// A member is about to apply an entry.
     pub fn applying(&mut self, now_us: u64, host: usize, group: GroupId, entry: &Entry) -> Checked {
         let mine = (entry.term, hash_bytes(&entry.data));
-        if let Some((term, hash, first)) = self.log.get(&entry.index) {
+        let is_root = group == GroupId::ROOT;
+        let log = if is_root { &mut self.log } else { self.further.entry(group).or_default() };
+        if let Some((term, hash, first)) = log.get(&entry.index) {
             ensure!(
                 (*term, *hash) == mine,
                 "state-machine-safety",
@@ -111,7 +117,10 @@ impl Judge {
             );
             return Ok(());
         }
-        self.log.insert(entry.index, (mine.0, mine.1, host));
+        log.insert(entry.index, (mine.0, mine.1, host));
+        if !is_root {
+            return Ok(());
+        }
         let proposal = match entry.kind {
             EntryKind::Command => decode_proposal(&entry.data).ok(),
             _ => None,

@@ -23,11 +23,13 @@ mod race;
 mod rpc;
 mod story;
 mod stranger;
+mod tenants;
 mod watch;
 mod world;
 
 pub use plan::plan;
 
+use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::rules::is_spoilt;
 use crate::run::{Job, Outcome};
@@ -49,6 +51,7 @@ pub fn self_check() {
     watch::self_check();
     chaos::self_check();
     stranger::self_check();
+    tenants::self_check();
 }
 
 /// Plays one seed. Inside a madsim runtime, on a thread of its own.
@@ -95,11 +98,15 @@ async fn acts(world: &Arc<World>) {
     for (number, watcher) in watchers.iter().enumerate() {
         madsim::task::spawn(watcher.clone().run(world.clone(), number));
     }
+    let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::GroupCreate));
+    let tenants = tenants
+        .map(|number| madsim::task::spawn(tenants::Tenant::live(world.clone(), number)))
+        .collect();
     chaos::run(world.clone()).await;
     if world.story.is_broken() {
         return;
     }
     let finale = finale::Finale::new(world.clone(), watchers, clients);
-    let checked = finale.play().await;
+    let checked = finale.play(tenants).await;
     world.story.check(checked);
 }

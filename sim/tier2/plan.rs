@@ -29,13 +29,19 @@ pub const FAULTS: &[Fault] = &[
     Fault::ClockOffset,
     Fault::ClockDrift,
     Fault::WallJump,
+    Fault::GroupCreate,
 ];
 
 /// Those of them that are not done but are there all the time.
-pub const STANDING: &[Fault] =
-    &[Fault::LostAnswer, Fault::ClockOffset, Fault::ClockDrift, Fault::WallJump];
+pub const STANDING: &[Fault] = &[
+    Fault::LostAnswer,
+    Fault::ClockOffset,
+    Fault::ClockDrift,
+    Fault::WallJump,
+    Fault::GroupCreate,
+];
 
-/// The plan of one seed. Only group 1 has an API.
+/// The plan of one seed. Further keyspaces are made by `tenants`.
 pub fn plan(seed: &Seed) -> Plan {
     let mut plan = Plan::of(seed);
     let mut rng = seed.stream("plan-servers");

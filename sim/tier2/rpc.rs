@@ -9,6 +9,7 @@ use super::race::{First, race};
 use super::world::World;
 use bytes::Bytes;
 use http_body::{Body, Frame};
+use quorate::api::naming::KEYSPACE_HEADER;
 use quorate::api::server::{Answer as _, Via};
 use quorate::types::prng::Prng;
 use std::fmt;
@@ -41,11 +42,25 @@ pub struct Line {
     world: Arc<World>,
     host: usize,
     delays: Arc<Mutex<Prng>>,
+    /// Sent with every request.
+    metadata: http::HeaderMap,
 }
 
 impl Line {
     pub fn new(world: Arc<World>, host: usize, delays: Arc<Mutex<Prng>>) -> Line {
-        Line { world, host, delays }
+        Line { world, host, delays, metadata: http::HeaderMap::new() }
+    }
+
+    pub fn within(mut self, keyspace: &str) -> Line {
+        self.metadata.insert(KEYSPACE_HEADER, keyspace.parse().expect("a name is ASCII"));
+        self
+    }
+
+    pub fn with_token(mut self, token: Option<String>) -> Line {
+        if let Some(token) = token {
+            self.metadata.insert("token", token.parse().expect("a token is ASCII"));
+        }
+        self
     }
 
     fn delay_us(&self) -> u64 {
@@ -62,7 +77,8 @@ impl Service<http::Request<tonic::body::Body>> for Line {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
+    fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
+        request.headers_mut().extend(self.metadata.clone());
         let (there, back) = (self.delay_us(), self.delay_us());
         let (world, host) = (self.world.clone(), self.host);
         Box::pin(async move {

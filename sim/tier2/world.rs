@@ -8,7 +8,6 @@ use super::judge::Judge;
 use super::log::Heard;
 use super::net::{Fabric, address};
 use super::process::{Costs, Life, io};
-use super::race::race;
 use super::story::{Story, lock};
 use crate::faults::Fault;
 use crate::member::tuned;
@@ -20,7 +19,7 @@ use quorate::api::front::{Front, Setup};
 use quorate::api::rpcs::Counters;
 use quorate::api::server::Answer as _;
 use quorate::api::tokens::AuthOptions;
-use quorate::io::{Io, MemDisk};
+use quorate::io::{Io, MemDisk, TaskKind};
 use quorate::node::shared::{Ended, Observer};
 use quorate::node::shell::Running;
 use quorate::node::{NodeHandle, start};
@@ -298,7 +297,8 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
             }
         });
     }
-    race(running.handle.stopping(), beside).await;
+    io.tasks.spawn("beside", TaskKind::Shared, Box::pin(beside));
+    running.handle.stopping().await;
     End::Member(start::close(&running, &*io.clock).await)
 }
 

@@ -237,7 +237,6 @@ impl View {
     pub fn len(&self) -> u64 {
         self.0.root.entries
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_empty(&self) -> bool {
         self.0.root.entries == 0
     }

@@ -317,7 +317,7 @@ fn phase() -> impl Strategy<Value = Phase> {
 }
 
 fn place_command() -> impl Strategy<Value = PlaceCommand> {
-    let parts = (0..6, any::<[u64; 4]>(), vec(node(), 0..3), ".{0,8}", any::<[Option<bool>; 2]>());
+    let parts = (0..7, any::<[u64; 4]>(), vec(node(), 0..3), ".{0,8}", any::<[Option<bool>; 2]>());
     parts.prop_map(|(kind, [a, b, c, d], members, name, [is_drained, is_full])| {
         let (group, member, members) = (GroupId(a), NodeId(b), members.into_iter().collect());
         let (reason, stage) = (Reason::ALL[c as usize % 8], Stage::ALL[d as usize % 3]);
@@ -333,6 +333,7 @@ fn place_command() -> impl Strategy<Value = PlaceCommand> {
             2 => PlaceCommand::Mark { member, zone: (c < d).then_some(name), is_drained, is_full },
             3 => PlaceCommand::Move { group, moves: b, target: members, reason },
             4 => PlaceCommand::Report { group, moves: b, term: Term(c), index: LogIndex(d), stage },
+            5 => PlaceCommand::Weigh { group, weight: b as u16 },
             _ => PlaceCommand::Forgotten { group, member, at: LogIndex(c) },
         }
     })

@@ -34,6 +34,11 @@ fn index(r: &mut Reader<'_>) -> Result<LogIndex, DecodeError> {
     r.varint("index").map(LogIndex)
 }
 
+fn weight(r: &mut Reader<'_>) -> Result<u16, DecodeError> {
+    r.varint("weight")?.try_into().map_err(|_| r.error("a weight of 16 bits"))
+}
+
+/// Nothing may follow it.
 pub fn encode_placement(it: &Placement, out: &mut BytesMut) {
     put_varint(out, it.copies);
     [&it.pins, &it.homes, &it.target].into_iter().for_each(|set| encode_members(set, out));
@@ -42,6 +47,9 @@ pub fn encode_placement(it: &Placement, out: &mut BytesMut) {
     put_varint(out, it.left.len() as u64);
     it.left.iter().for_each(|(id, at)| put_numbers(out, &[id.0, at.0]));
     put_numbers(out, &[it.moves, it.mover.0, it.cleared.0.0, it.cleared.1.0]);
+    if it.weight > 0 {
+        put_varint(out, it.weight.into());
+    }
 }
 
 pub fn decode_placement(r: &mut Reader<'_>) -> Result<Placement, DecodeError> {
@@ -57,6 +65,7 @@ pub fn decode_placement(r: &mut Reader<'_>) -> Result<Placement, DecodeError> {
         moves: r.varint("moves")?,
         mover: Term(r.varint("term")?),
         cleared: (index(r)?, Term(r.varint("term")?)),
+        weight: if r.remaining() > 0 { weight(r)? } else { 0 },
     })
 }
 
@@ -100,6 +109,9 @@ pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
             put_numbers(out, &[5, group.0, *moves, term.0, index.0]);
             out.put_u8(stage.number());
         }
+        PlaceCommand::Weigh { group, weight } => {
+            put_numbers(out, &[7, group.0, u64::from(*weight)])
+        }
         PlaceCommand::Forgotten { group, member, at } => {
             put_numbers(out, &[6, group.0, member.0, at.0]);
         }
@@ -141,6 +153,7 @@ pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
             stage: r.variant("stage", "a known stage")?,
         },
         6 => PlaceCommand::Forgotten { group: group(r)?, member: member(r)?, at: index(r)? },
+        7 => PlaceCommand::Weigh { group: group(r)?, weight: weight(r)? },
         _ => return Err(r.error("a known command of placement")),
     })
 }

@@ -384,6 +384,12 @@ impl Applier {
         self.upkeep_bytes += self.store.sizes().dirty_bytes.saturating_sub(dirty);
         self.wanted |= self.is_upkeep_ahead();
     }
+    pub(super) fn is_compaction_awaited(&self) -> bool {
+        self.compacting
+            .iter()
+            .filter_map(|group| self.groups.get(group))
+            .any(|state| !state.deferred.is_empty())
+    }
     pub(super) fn is_upkeep_ahead(&self) -> bool {
         self.upkeep_bytes >= (self.cache_bytes_max / 8).max(1)
     }

@@ -137,12 +137,15 @@ impl Applier {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
 
-    /// Whether the one that runs should take all that the disk gives: somebody waits, or `is_overfull` is near.
+    /// Whether the one that runs should take all that the disk gives: somebody waits, room is short, or
+    /// writes would soon be refused, which they are at twice the tail.
     pub fn is_checkpoint_urgent(&self) -> bool {
         self.running.is_some()
             && (!self.owed.is_empty()
                 || self.is_asked_to_defragment()
-                || self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(2)
+                || self.unsaved_bytes >= (self.policy.tail_bytes / 4).saturating_mul(5)
+                || self.free_bytes < self.policy.tail_bytes.saturating_mul(16)
+                || self.is_compaction_awaited()
                 || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
     }
 

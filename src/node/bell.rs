@@ -18,10 +18,6 @@ const ANSWERS_IN_A_ROW: usize = 16;
 pub type Bell = Mailbox<Ring>;
 pub type AnswerSender = oneshot::Sender<Result<Answer, ApiError>>;
 
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would be one more allocation for each request"
-)]
 pub enum Ring {
     /// A watch stream has something to send.
     Stream(Arc<Notify>),

@@ -23,6 +23,7 @@ use super::moves::Moves;
 use super::news;
 use super::reads::{ROUND_RETRY_MS, Reader};
 use super::requests::{INSIDE_SEQ, Request, RequestKind};
+use super::weights::Weights;
 use crate::multiraft::apply::{AppliedBatch, Pressure};
 use crate::multiraft::host::Host;
 use crate::multiraft::outbox::Outbox;
@@ -109,6 +110,7 @@ pub struct Core {
     /// Destroyed groups whose logs go once no checkpoint holds them.
     pub(super) doomed: BTreeSet<GroupId>,
     pub(super) moves: Moves,
+    pub(super) weights: Weights,
     pub(super) leaders: Leaders,
     pub(super) counters: CoreCounters,
 }
@@ -198,6 +200,7 @@ impl Core {
             deleted,
             doomed,
             moves: Moves::default(),
+            weights: Weights::default(),
             leaders: Leaders::default(),
             counters: CoreCounters::default(),
         }

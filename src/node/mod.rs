@@ -55,6 +55,7 @@ pub mod survivor;
 pub mod telling;
 pub mod tokens;
 pub mod watching;
+mod weights;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -48,7 +48,7 @@ pub(super) struct Mover {
 
 impl Core {
     /// Says it, and again only after an election timeout.
-    fn tell_root(&mut self, command: PlaceCommand) {
+    pub(super) fn tell_root(&mut self, command: PlaceCommand) {
         let (now, again_ms) = (self.now_ms, self.config.election_ms());
         self.moves.said.retain(|(_, at)| now < at + again_ms);
         let mut gist = command.clone();
@@ -67,6 +67,7 @@ impl Core {
         if !root.catalogue.has_placed || self.is_leaving() {
             return;
         }
+        self.weigh();
         let was_full = root.catalogue.sites.get(&member).is_some_and(|site| site.is_full);
         if was_full == self.is_roomy() {
             let is_full = Some(!was_full);

@@ -149,11 +149,14 @@ impl WatchRoom {
 pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
     if pass(shared, &slot) && claim(&slot) {
         let shared = shared.clone();
-        shared.clone().lanes.add(Box::new(move || {
-            // Before the pass: who lags from now on begins anew.
-            slot.is_catching_up.store(false, Ordering::Release);
-            !(pass(&shared, &slot) && claim(&slot))
-        }));
+        shared.clone().lanes.add(
+            slot.group,
+            Box::new(move || {
+                // Before the pass: who lags from now on begins anew.
+                slot.is_catching_up.store(false, Ordering::Release);
+                !(pass(&shared, &slot) && claim(&slot))
+            }),
+        );
     }
 }
 

@@ -32,6 +32,8 @@ pub struct Placement {
     pub mover: Term,
     /// An entry of the group, committed, by which every former holder was out of its configuration.
     pub cleared: (LogIndex, Term),
+    /// What a copy counts for beyond that of an empty keyspace, for its size and its writes (`node::weights`).
+    pub weight: u16,
 }
 
 impl Placement {
@@ -39,6 +41,11 @@ impl Placement {
     pub fn is_left_by(&self, member: NodeId) -> bool {
         let stays = self.homes.contains(&member) || self.target.contains(&member);
         self.left.contains_key(&member) || self.holders.contains(&member) && !stays
+    }
+
+    /// What a copy counts for.
+    pub fn load(&self) -> usize {
+        1 + usize::from(self.weight)
     }
 
     pub fn is_moving(&self) -> bool {
@@ -101,6 +108,8 @@ pub enum PlaceCommand {
     Report { group: GroupId, moves: u64, term: Term, index: LogIndex, stage: Stage },
     /// Nothing is left on the member's disk of the replica that ended `at` that entry.
     Forgotten { group: GroupId, member: NodeId, at: LogIndex },
+    /// By the group's leader.
+    Weigh { group: GroupId, weight: u16 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

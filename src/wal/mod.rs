@@ -153,7 +153,7 @@ pub struct WalOptions {
     /// sooner. May change from start to start.
     pub segment_bytes: u64,
     /// Segments kept for reuse, prepared or recycled; more than that are removed. 0 keeps none
-    /// and prepares none, so that every rotation fills a file with zeros first.
+    /// and prepares none, so that every rotation makes a new file.
     pub spare_segments: usize,
 }
 

@@ -17,7 +17,7 @@ const PREPARED_AHEAD: usize = 1;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// `spare-<n>.tmp`: zeros or old bytes, of the usual length, blocks in place.
+/// `spare-<n>.tmp`: zeros or old bytes, of the usual length, blocks reserved where the file system can.
 fn spare_name(number: u64) -> String {
     format!("spare-{number:016x}.tmp")
 }

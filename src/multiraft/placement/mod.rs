@@ -30,6 +30,10 @@ const ZONE_BYTES_MAX: usize = 63;
 impl Catalogue {
     /// `None` for a group that is on every member.
     pub fn placement(&self, group: GroupId) -> Option<&Placement> {
+        // Asked for every message.
+        if !self.has_placed {
+            return None;
+        }
         self.groups.get(&group)?.placement.as_deref()
     }
 
@@ -139,6 +143,9 @@ impl RootState {
                     Stage::Arrived => it.homes = it.target.clone(),
                     Stage::Cleared => clear(it, at, (index, term)),
                 })
+            }
+            PlaceCommand::Weigh { group, weight } => {
+                self.change_placement(tree, group, |it| it.weight = weight)
             }
             PlaceCommand::Forgotten { group, member, at } => {
                 self.change_placement(tree, group, |it| {

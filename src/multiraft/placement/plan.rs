@@ -1,7 +1,7 @@
 //! Where copies should go: a function of what group 1 has agreed on, and of who is away.
 //!
 //! A copy goes to a voter that is there, has room and is not drained: in the zone that has the fewest of the
-//! keyspace's copies, then to the member with the fewest copies of all. Every move that nobody has forced makes one
+//! keyspace's copies, then to the member whose copies weigh least. Every move that nobody has forced makes one
 //! of these two counts more even, so that moves come to an end.
 
 use crate::multiraft::root::RootState;
@@ -20,7 +20,7 @@ pub struct Planner<'a> {
     away: &'a Members,
     /// Away for so long that their copies are made anew.
     lost: &'a Members,
-    /// Of every voter that stays, how many targets it is in.
+    /// Of every voter that stays, what the targets weigh that it is in.
     loads: BTreeMap<NodeId, usize>,
 }
 
@@ -28,7 +28,9 @@ impl<'a> Planner<'a> {
     pub fn new(root: &'a RootState, away: &'a Members, lost: &'a Members) -> Planner<'a> {
         let loads = root.staying().into_iter().map(|id| (id, 0)).collect();
         let mut planner = Planner { root, away, lost, loads };
-        root.catalogue.placements().for_each(|(_, it)| planner.count(&it.target, 1));
+        root.catalogue
+            .placements()
+            .for_each(|(_, it)| planner.count(&it.target, it.load() as isize));
         planner
     }
 
@@ -39,7 +41,11 @@ impl<'a> Planner<'a> {
     }
 
     /// For a new keyspace. Fewer than it wants if no more can take it, and none unless those are most.
-    pub fn first_homes(&self, copies: u64) -> Members {
+    /// Every member works this out, also one whose older version has passed weights over: so copies are only counted.
+    pub fn first_homes(mut self, copies: u64) -> Members {
+        for (_, it) in self.root.catalogue.placements() {
+            self.count(&it.target, 1 - it.load() as isize);
+        }
         let mut homes = Members::new();
         for _ in 0..copies {
             homes.extend(self.best(self.root.catalogue.newest, &Placement::default(), &homes));
@@ -62,8 +68,8 @@ impl<'a> Planner<'a> {
                 let may =
                     (under_way < MOVES_MAX || it.is_moving()) && !commands.contains_key(&group);
                 if may && let Some((target, reason)) = next(&self, group, it) {
-                    self.count(&it.target, -1);
-                    self.count(&target, 1);
+                    self.count(&it.target, -(it.load() as isize));
+                    self.count(&target, it.load() as isize);
                     under_way += usize::from(!it.is_moving());
                     commands.insert(
                         group,
@@ -127,7 +133,7 @@ impl<'a> Planner<'a> {
             let (_, would_share, would_load) = self.cost(it, &target, instead);
             target.insert(instead);
             let reason = if would_share < shared { Reason::Zones } else { Reason::Balance };
-            ((would_share, would_load + 1) < (shared, load)).then_some((target, reason))
+            ((would_share, would_load + it.load()) < (shared, load)).then_some((target, reason))
         })
     }
 
@@ -158,7 +164,7 @@ impl<'a> Planner<'a> {
         free.copied().min_by_key(|id| (self.cost(it, others, *id), lot(*id)))
     }
 
-    /// Less is better: whether it is not asked for, how many `others` share its zone, its copies.
+    /// Less is better: whether it is not asked for, how many `others` share its zone, its load.
     fn cost(&self, it: &Placement, others: &Members, id: NodeId) -> (bool, usize, usize) {
         let zone = |id| self.root.catalogue.sites.get(&id).map_or("", |site| site.zone.as_str());
         let shared =

@@ -148,3 +148,25 @@ fn a_copy_stays_if_its_successor_is_lost_on_the_way() {
     root.run(PlaceCommand::Move { group: G, moves: 0, target, reason }).expect("placed");
     assert_eq!(root.settle(&[3]), [1, 1, 0]);
 }
+
+#[test]
+fn a_heavy_keyspace_gets_a_member_for_itself() {
+    let mut root = Root::new(3, 9, 1);
+    for (weight, copies) in [(20, [1, 4, 4]), (0, [3, 3, 3])] {
+        root.run(PlaceCommand::Weigh { group: G, weight }).expect("placed");
+        let mut has = root.settle(&[]);
+        has.sort_unstable();
+        assert_eq!(has, copies);
+    }
+}
+
+#[test]
+fn first_homes_are_the_same_whether_or_not_weights_were_heard_of() {
+    let homes = |weight| {
+        let mut root = Root::new(3, 3, 1);
+        root.run(PlaceCommand::Weigh { group: G, weight }).expect("placed");
+        ["a", "b", "c"].iter().for_each(|name| root.create(name, 1, &[]).expect("made"));
+        [5, 6, 7].map(|group| root.of(GroupId(group)).homes)
+    };
+    assert_eq!(homes(20), homes(0));
+}

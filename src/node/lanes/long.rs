@@ -9,7 +9,7 @@
 //! What a thread that serves clients can do within a moment it does itself. The rest goes on here,
 //! on a thread of its own, where every job has a turn of about half a millisecond after every other:
 //! leases, health, watches and small requests do not notice how many there are, and a long range does
-//! not hold up a shorter one.
+//! not hold up a shorter one. A keyspace with many jobs gets no more turns than one with a single job.
 //!
 //! Bounds: `LONG_READS_MAX` answers are under way at once and `LONG_READS_WAITING_MAX` wait for a
 //! place, for `PLACE_WAIT` at most; beyond that it is "too many requests". What an answer pins is let
@@ -21,8 +21,8 @@
 use crate::io::{Mono, biased_select, until, yield_now};
 use crate::node::handle::NodeHandle;
 use crate::node::shared::{Shared, lock};
-use crate::types::ApiError;
 use crate::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
+use crate::types::{ApiError, GroupId};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
@@ -67,9 +67,28 @@ pub type Job = Box<dyn FnMut() -> bool + Send>;
 
 #[derive(Default)]
 struct Queue {
-    jobs: VecDeque<Job>,
+    /// Keyspaces in the order of their turns, and the same for the jobs of each.
+    jobs: VecDeque<(GroupId, VecDeque<Job>)>,
     /// The member stops: nothing is taken any more.
     is_closed: bool,
+}
+
+impl Queue {
+    fn push(&mut self, group: GroupId, job: Job) {
+        match self.jobs.iter_mut().find(|(other, _)| *other == group) {
+            Some((_, jobs)) => jobs.push_back(job),
+            None => self.jobs.push_back((group, VecDeque::from([job]))),
+        }
+    }
+
+    fn pop(&mut self) -> Option<(GroupId, Job)> {
+        let (group, mut jobs) = self.jobs.pop_front()?;
+        let job = jobs.pop_front().expect("who has no job has no turn");
+        if !jobs.is_empty() {
+            self.jobs.push_back((group, jobs));
+        }
+        Some((group, job))
+    }
 }
 
 /// See the module's documentation.
@@ -113,10 +132,10 @@ impl Lanes {
         (LONG_READS_MAX - free, self.waiting.load(Ordering::Relaxed))
     }
 
-    pub fn add(&self, job: Job) {
+    pub fn add(&self, group: GroupId, job: Job) {
         let mut queue = lock(&self.queue);
         if !queue.is_closed {
-            queue.jobs.push_back(job);
+            queue.push(group, job);
             drop(queue);
             self.filled.notify_one();
         }
@@ -144,8 +163,8 @@ impl Lanes {
 pub async fn run(shared: Arc<Shared>) {
     let lanes = &shared.lanes;
     while !shared.is_stopping() {
-        let job = lock(&lanes.queue).jobs.pop_front();
-        let Some(mut job) = job else {
+        let job = lock(&lanes.queue).pop();
+        let Some((group, mut job)) = job else {
             biased_select! {
                 () = shared.stopping() => {},
                 () = lanes.filled.notified() => {},
@@ -154,7 +173,7 @@ pub async fn run(shared: Arc<Shared>) {
         };
         lanes.counters.turns.fetch_add(1, Ordering::Relaxed);
         if !job() {
-            lock(&lanes.queue).jobs.push_back(job);
+            lock(&lanes.queue).push(group, job);
         }
         // In a simulated world everything runs on this thread.
         yield_now().await;
@@ -246,16 +265,19 @@ impl NodeHandle {
     ) -> InTurns<T> {
         let (sender, receiver) = oneshot::channel();
         let mut sender = Some(sender);
-        self.shared.lanes.add(Box::new(move || {
-            if sender.as_ref().is_none_or(oneshot::Sender::is_closed) {
-                return true;
-            }
-            let Some(done) = work() else { return false };
-            if let Some(sender) = sender.take() {
-                let _ = sender.send(done);
-            }
-            true
-        }));
+        self.shared.lanes.add(
+            self.group(),
+            Box::new(move || {
+                if sender.as_ref().is_none_or(oneshot::Sender::is_closed) {
+                    return true;
+                }
+                let Some(done) = work() else { return false };
+                if let Some(sender) = sender.take() {
+                    let _ = sender.send(done);
+                }
+                true
+            }),
+        );
         InTurns(receiver)
     }
 
@@ -327,5 +349,24 @@ impl<T: Send> LetGo for Mutex<Kept<T>> {
             if is_over { kept.what.take() } else { None }
         };
         what.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keyspaces_take_turns_however_many_jobs_they_have() {
+        let mut queue = Queue::default();
+        for group in [2, 2, 2, 2, 3] {
+            queue.push(GroupId(group), Box::new(|| false));
+        }
+        let turns = [(); 6].map(|()| {
+            let (group, job) = queue.pop().unwrap();
+            queue.push(group, job);
+            group.0
+        });
+        assert_eq!(turns, [2, 3, 2, 3, 2, 3]);
     }
 }

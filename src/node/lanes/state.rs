@@ -4,6 +4,8 @@
 //! While a checkpoint cannot keep up, nothing more is applied: raft then hands out no more, and a leader
 //! refuses writes. Nothing grows. Old versions are removed and the file is shortened a small step at a
 //! time, each after the changes that waited when the last step was done.
+//!
+//! Groups take turns: one that has had `StateBounds::turn_entries` in a row goes behind the others that wait.
 
 use super::store::StoreJob;
 use crate::btree::CheckpointDone;
@@ -35,6 +37,17 @@ pub enum StateJob {
     Abandon,
 }
 
+impl StateJob {
+    /// Whose state it changes.
+    fn changes(&self) -> Option<GroupId> {
+        match self {
+            StateJob::Apply(job) => Some(job.group),
+            StateJob::Install(ready) => Some(ready.group),
+            _ => None,
+        }
+    }
+}
+
 /// What the next step is about.
 #[derive(Debug)]
 pub enum StateStep<'a> {
@@ -53,13 +66,15 @@ pub enum StateStep<'a> {
 pub struct StateBounds {
     /// After so many entries a checkpoint is due as well, if it is cheap (`--snapshot-count`).
     pub save_entries: u64,
-    /// The least time between two checkpoints that only the number of entries asks for.
+    /// The least time from a checkpoint's end to one that only the number of entries asks for.
     pub save_gap_ms: u64,
     /// A member that has been idle for so long writes what it has into the store, so that a restart
     /// has little to replay and a copy of the store is a backup.
     pub idle_ms: u64,
     /// Entries of old revisions that one step of a compaction looks at.
     pub compact_entries: usize,
+    /// Entries of one group that are applied in a row while another waits.
+    pub turn_entries: usize,
 }
 
 impl Default for StateBounds {
@@ -69,6 +84,7 @@ impl Default for StateBounds {
             save_gap_ms: 1_000,
             idle_ms: 1_000,
             compact_entries: 512,
+            turn_entries: 64,
         }
     }
 }
@@ -90,13 +106,15 @@ pub struct StateLane {
     pub bounds: StateBounds,
     /// What changes the state, in order.
     changes: VecDeque<StateJob>,
+    /// Whose entries were applied last, and how many in a row.
+    turn: (GroupId, usize),
     /// What is never held up.
     others: VecDeque<StateJob>,
     /// Changes that go before the next step of upkeep.
     changes_first: usize,
     /// Revision, removed versions and begin of compactions under way.
     compactions: BTreeMap<GroupId, (i64, u64, u64)>,
-    save_began_ms: Option<u64>,
+    saved_ms: Option<u64>,
     defragment_began_ms: Option<u64>,
     /// When something was last done.
     busy_ms: u64,
@@ -113,10 +131,11 @@ impl StateLane {
             applier,
             bounds: StateBounds::default(),
             changes: VecDeque::new(),
+            turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
             changes_first: 0,
             compactions: BTreeMap::new(),
-            save_began_ms: None,
+            saved_ms: None,
             defragment_began_ms: None,
             busy_ms: 0,
             told: Pressure::default(),
@@ -187,7 +206,7 @@ impl StateLane {
 
     fn saves_early(&self, now_ms: u64) -> bool {
         let StateBounds { save_entries, save_gap_ms, .. } = self.bounds;
-        let may = self.save_began_ms.is_none_or(|began| now_ms >= began + save_gap_ms);
+        let may = self.saved_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
         may && self.applier.unsaved_entries() >= save_entries
             && !self.applier.is_checkpoint_running()
             && self.applier.is_checkpoint_cheap()
@@ -213,7 +232,6 @@ impl StateLane {
                 self.job(job, now_ms, &mut effects)?;
             }
             Some(StateStep::Save) => {
-                self.save_began_ms = Some(now_ms);
                 let job = Box::new(self.applier.begin_checkpoint()?);
                 effects.push(Effect::Store(StoreJob::Checkpoint(job)));
             }
@@ -245,13 +263,25 @@ impl StateLane {
     ) -> Result<(), StorageError> {
         match job {
             StateJob::Apply(mut job) => {
+                let is_own = |other: &StateJob| other.changes() == Some(job.group);
+                let had = if self.turn.0 == job.group { self.turn.1 } else { 0 };
+                let left = self.bounds.turn_entries.saturating_sub(had).max(1);
+                let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
+                let now = if ends_turn { &job.entries[..left] } else { &job.entries };
+                self.turn = (job.group, had.saturating_add(now.len()));
                 // `None`: the group was destroyed while the job waited.
-                if let Some(batch) = self.applier.apply(job.group, &job.entries)? {
+                if let Some(batch) = self.applier.apply(job.group, now)? {
                     let done = job.entries.partition_point(|entry| entry.index <= batch.index);
                     let entries = job.entries.split_off(done);
                     if !entries.is_empty() {
                         let rest = ApplyJob { group: job.group, entries };
                         self.changes.push_front(StateJob::Apply(rest));
+                    }
+                    if ends_turn {
+                        // Never behind what brings the group back: that is not asked for while it is here.
+                        let (mut own, others) = self.changes.drain(..).partition(is_own);
+                        self.changes = others;
+                        self.changes.append(&mut own);
                     }
                     self.publish(batch, effects);
                 }
@@ -280,6 +310,7 @@ impl StateLane {
             },
             StateJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
+                self.saved_ms = Some(now_ms);
                 effects.push(Effect::Tell(Told::Saved));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
                 groups.into_iter().for_each(|group| self.show(group, effects));
