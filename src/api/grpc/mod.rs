@@ -2,7 +2,7 @@
 //!
 //! tonic's own generator has the whole of gRPC compiled again for each pair of request and answer, on both
 //! sides. Here all unary calls go through one copy of it, which carries bytes one way and any message the
-//! other (`codec`). Streams are few, and keep their types.
+//! other (`codec`). The usual call at a server goes past even that (`plain`). Streams are few, and keep their types.
 
 pub mod client;
 mod codec;
