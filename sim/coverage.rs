@@ -20,6 +20,7 @@ pub const PROBES: &[&str] = &[
     "defragmented",
     "demotion-begun",
     "demotion-ended",
+    "keyspace-folded",
     "pin-refused",
     "pins-at-one-index",
     "room-again",

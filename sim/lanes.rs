@@ -4,7 +4,7 @@ use crate::effects::Moment;
 use crate::faults::Fault;
 use crate::member::Work;
 use crate::plan::MS;
-use crate::safety::{Checked, Violation, broken};
+use crate::safety::{Checked, Violation, broken, ensure};
 use crate::world::{Event, UPKEEP_US, World};
 use quorate::multiraft::apply::AppliedBatch;
 use quorate::node::lanes::log::{LogJob, Tidied};
@@ -62,7 +62,7 @@ impl World {
                 let p = self.slots[m].process;
                 self.after(UPKEEP_US, Event::Work { m, p, work });
                 self.watch_upkeep(m)?;
-                Ok(false)
+                self.fold(m)?
             }
         };
         match done {
@@ -163,7 +163,30 @@ impl World {
         Ok(Ok(true))
     }
 
+    /// What leaves the memory must be in the store.
+    fn fold(&mut self, m: usize) -> Done {
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let folded = match self.slots[m].live.as_mut().map(|live| live.fold(now_ms)).transpose() {
+            Ok(folded) => folded.unwrap_or_default(),
+            Err(error) => return Ok(Err(error)),
+        };
+        for (group, before) in folded {
+            self.report.coverage.reached("keyspace-folded");
+            self.note(|| format!("{m} folds group {group}"));
+            let stored = self.live(m).state_hash(group);
+            ensure!(
+                stored == Some(before),
+                "state-equality",
+                "member {m} folds group {group} at {before:?}, and has stored {stored:?}"
+            );
+        }
+        Ok(Ok(false))
+    }
+
     fn state_step(&mut self, m: usize) -> Done {
+        if let Err(error) = self.fold(m)? {
+            return Ok(Err(error));
+        }
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);
         let mut before = LogIndex::ZERO;
@@ -212,7 +235,7 @@ impl World {
                 Ordering::Equal => {}
             }
         }
-        let Some((index, hash)) = self.live(m).applier().state_hash(group) else {
+        let Some((index, hash)) = self.live(m).state_hash(group) else {
             return broken!("state-equality", format!("{node} has no state of group {group}"));
         };
         self.report.trace.word(hash);

@@ -16,7 +16,7 @@ use quorate::multiraft::checkpoint::CheckpointPolicy;
 use quorate::multiraft::meta::GroupMeta;
 use quorate::multiraft::root::RootState;
 use quorate::multiraft::{Applier, TrimPolicy};
-use quorate::mvcc::ReadError;
+use quorate::mvcc::{Keyspace, KeyspaceView, ReadError};
 use quorate::node::rest::Rests;
 use quorate::node::tokens::Tokens;
 use quorate::node::{
@@ -120,6 +120,9 @@ pub struct Live {
     /// What follows from the last step of the state's lane.
     pub publishing: Vec<Effect>,
     rooms: BTreeMap<GroupId, WatchRoom>,
+    /// What the store had of each keyspace when it was last folded. Readers and judges look here, so that looking
+    /// unfolds nothing.
+    folded: BTreeMap<GroupId, (LogIndex, Keyspace)>,
     watch: WatchPlan,
     /// The tokens it remembers of each group, as of the index that was published last.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
@@ -189,12 +192,13 @@ impl Live {
             turn_due: false,
             publishing: Vec::new(),
             rooms: BTreeMap::new(),
+            folded: BTreeMap::new(),
             watch: plan.watch.clone(),
             tokens: BTreeMap::new(),
             token_ttl_ms: plan.auth.token_ttl_ms,
         };
         for group in live.applier().groups().collect::<Vec<_>>() {
-            let revision = live.applier().view(group).map_or(1, |view| view.revision());
+            let revision = live.view(group).map_or(1, |view| view.revision());
             live.open_room(group, revision);
         }
         let root = live.root();
@@ -204,6 +208,48 @@ impl Live {
 
     pub fn applier(&self) -> &Applier {
         &self.member.state.applier
+    }
+
+    /// Folds unused keyspaces; of each, what was applied and its hash before.
+    pub fn fold(
+        &mut self,
+        now_ms: u64,
+    ) -> Result<BTreeMap<GroupId, (LogIndex, u64)>, StorageError> {
+        let applier = &mut self.member.state.applier;
+        if !applier.is_fold_due(now_ms) {
+            return Ok(BTreeMap::new());
+        }
+        let mut before: BTreeMap<_, _> = applier
+            .groups()
+            .filter_map(|group| Some((group, applier.state_hash(group)?)))
+            .collect();
+        applier.fold(now_ms, |_| true);
+        before.retain(|group, _| applier.is_folded(*group));
+        for &group in before.keys() {
+            let meta = applier.store().metas_of(group).0.expect("what is folded is stored");
+            let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
+            self.folded.insert(group, (applied, Keyspace::open(group, applier.store())?));
+        }
+        Ok(before)
+    }
+
+    fn as_folded(&self, group: GroupId) -> Option<&(LogIndex, Keyspace)> {
+        self.folded.get(&group).filter(|_| self.applier().is_folded(group))
+    }
+    pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
+        self.applier().view(group).or_else(|| Some(self.as_folded(group)?.1.view()))
+    }
+    pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
+        let folded = || self.as_folded(group).map(|(applied, it)| (*applied, it.state_hash()));
+        self.applier().state_hash(group).or_else(folded)
+    }
+    /// How many each group holds.
+    pub fn versions(&self) -> impl Iterator<Item = (GroupId, u64)> {
+        let folded = self
+            .folded
+            .keys()
+            .filter_map(|group| Some((*group, self.as_folded(*group)?.1.versions())));
+        self.applier().groups().map(|group| (group, self.applier().versions(group))).chain(folded)
     }
 
     /// Tells the core the time and one action.
@@ -372,11 +418,11 @@ impl Live {
     /// Whether the applier has the group: not before it is created or fetched, nor once it is
     /// destroyed.
     pub fn has_state(&self, group: GroupId) -> bool {
-        self.applier().view(group).is_some()
+        self.state_hash(group).is_some()
     }
 
     pub fn applied(&self, group: GroupId) -> LogIndex {
-        self.applier().state_hash(group).map_or(LogIndex::ZERO, |s| s.0)
+        self.state_hash(group).map_or(LogIndex::ZERO, |s| s.0)
     }
 
     /// The data directory that this member believes to be `node`'s.
@@ -408,7 +454,7 @@ impl Live {
         group: GroupId,
         request: &RangeRequest,
     ) -> Result<(RangeReply, i64), StorageError> {
-        let view = self.applier().view(group).expect("the member has the group");
+        let view = self.view(group).expect("the member has the group");
         match view.range(request) {
             Ok(reply) => Ok((reply, view.revision())),
             Err(ReadError::Storage(error)) => Err(error),
@@ -422,7 +468,7 @@ impl Live {
     }
 
     fn read_leases(&self, group: GroupId) -> Result<Vec<LeaseRow>, StorageError> {
-        let view = self.applier().view(group).expect("the member has the group");
+        let view = self.view(group).expect("the member has the group");
         let mut all = Vec::new();
         for info in view.leases()? {
             let whole = view.lease(info.id, true)?;
@@ -434,12 +480,12 @@ impl Live {
 
     /// (revision, compact revision, alarms) of what is applied.
     pub fn numbers(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
-        let view = self.applier().view(group).expect("the member has the group");
+        let view = self.view(group).expect("the member has the group");
         (view.revision(), view.compact_revision(), view.alarms(None))
     }
 
     pub fn users(&self, group: GroupId) -> UserRows {
-        let view = self.applier().view(group).expect("the member has the group");
+        let view = self.view(group).expect("the member has the group");
         let auth = view.auth();
         let users = auth.users().map(|(name, user)| {
             (name.clone(), user.password_hash.clone(), user.roles.iter().cloned().collect())
@@ -458,12 +504,12 @@ impl Live {
 
     /// Users and roles as applied here; `None` without the group.
     pub fn auth(&self, group: GroupId) -> Option<Arc<AuthState>> {
-        self.applier().view(group).map(|view| view.auth().clone())
+        self.view(group).map(|view| view.auth().clone())
     }
 
     /// HashKV at the newest revision: (hash, compact revision).
     pub fn hash_kv(&self, group: GroupId) -> (u32, i64) {
-        let view = self.applier().view(group).expect("the member has the group");
+        let view = self.view(group).expect("the member has the group");
         match view.hash_kv(0) {
             Ok(kv) => (kv.hash, kv.compact_revision),
             Err(error) => panic!("HashKV of the newest revision fails: {error:?}"),
@@ -498,7 +544,7 @@ impl Live {
             .group_ids()
             .map(|group| {
                 let raft = self.member.core.status(group).expect("it named the group");
-                let state = self.applier().state_hash(group);
+                let state = self.state_hash(group);
                 let log = (raft.term, raft.vote, raft.commit, raft.applied, raft.last);
                 (group, raft.role, raft.conf, log, state)
             })
@@ -515,6 +561,7 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
         tail_bytes: plan.wal_tail_bytes,
         tail_entries: plan.tail_entries,
         slack_bytes: plan.slack_bytes(),
+        fold_ms: plan.fold_ms(),
     };
     boot.chunk_bytes = plan.snapshot_chunk_bytes;
     let core = &mut boot.core;

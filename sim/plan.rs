@@ -308,6 +308,10 @@ impl Plan {
     pub fn slack_bytes(&self) -> u64 {
         pick(&mut self.stream("slack"), &[64 << 20, 64 << 20, 16 << 10, 128 << 10])
     }
+    /// After how long an unused keyspace leaves the memory.
+    pub fn fold_ms(&self) -> u64 {
+        pick(&mut self.stream("folds"), &[20, 50, 200, 5_000])
+    }
     /// How much the applier does at once, and when it saves by itself.
     pub fn state_bounds(&self) -> StateBounds {
         let draws = &mut self.stream("state-bounds");

@@ -17,7 +17,7 @@ const ROUNDS: usize = 5;
 /// By how much a counter differs from one run to the next. Most hang on how many puts share a sync, and
 /// that on what else the machine does.
 fn noise(name: &str) -> f64 {
-    if matches!(name, "log-bytes" | "write-calls") { 1.05 } else { 1.5 }
+    if name == "log-bytes" { 1.05 } else { 1.5 }
 }
 
 /// Counts of one kind, of all members together.

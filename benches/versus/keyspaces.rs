@@ -10,8 +10,6 @@ use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-const WRITERS: u64 = 1_000;
-
 pub async fn run(options: &Options, count: u64) {
     println!("\n== {count} keyspaces on 3 members; processor and memory for each member");
     let mut cluster = Cluster::start(Kind::Quorate, &options.quorate, 3, false);
@@ -41,11 +39,17 @@ pub async fn run(options: &Options, count: u64) {
     tokio::time::sleep(Duration::from_secs(5)).await;
     println!("idle: {:.2} % of a core", (cluster.ran() - before).as_secs_f64() / 15.0 * 100.0);
     lose_one(&mut cluster).await;
+    // Until it leads its share again.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    rest(&cluster).await;
     let each = cluster.memory().0.saturating_sub(alone) as f64 / count as f64;
     println!("memory after that start: {:.1} kB for each", each / 1e3);
-    for active in [1, count.min(1_000), 1, count.min(1_000)] {
-        let rate = in_turn(&cluster, active, options.seconds).await;
-        println!("{WRITERS} writers to {active} of them in turn: {rate:.0} puts a second");
+    let many = count.min(1_000);
+    for (writers, active) in
+        [(1_000, 1), (1_000, many), (1_000, 1), (1_000, many), (10, 1), (10, many)]
+    {
+        let rate = in_turn(&cluster, writers, active, options.seconds).await;
+        println!("{writers} writers to {active} of them in turn: {rate:.0} puts a second");
     }
     if options.keys > 0 {
         neighbours(&cluster, options).await;
@@ -73,17 +77,20 @@ async fn put(keyspace: &Connection, n: u64) -> bool {
     loads::request(keyspace, Load::Put, format!("key-{n:012}").into(), value).await.is_ok()
 }
 
-/// Until all keyspaces rest, and the members have saved what they have.
+/// Until all keyspaces rest and are folded.
 async fn rest(cluster: &Cluster) {
     let limit = Instant::now() + Duration::from_secs(60);
     for member in cluster.members().iter().filter(|member| member.is_running()) {
         let page = || http_get(&member.client(), "/metrics").expect("a page").1;
-        while !page().contains("\nquorate_keyspaces_awake 1\n") {
+        while !["awake", "unfolded"]
+            .iter()
+            .all(|it| page().contains(&format!("\nquorate_keyspaces_{it} 1\n")))
+        {
             assert!(Instant::now() < limit, "keyspaces do not come to rest");
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
 }
 
 /// Kills a member that leads keyspaces, and starts it again as the first of the cluster.
@@ -120,17 +127,17 @@ async fn lose_one(cluster: &mut Cluster) {
 }
 
 /// Puts a second.
-async fn in_turn(cluster: &Cluster, active: u64, seconds: f64) -> f64 {
+async fn in_turn(cluster: &Cluster, count: u64, active: u64, seconds: f64) -> f64 {
     let end = Instant::now() + Duration::from_secs_f64(seconds);
     let mut writers = JoinSet::new();
     for first in 0..10 {
         let member = connect(cluster, first % 3).await;
-        for writer in (first as u64..WRITERS).step_by(10) {
+        for writer in (first as u64..count).step_by(10) {
             let member = member.clone();
             writers.spawn_local(async move {
                 let mut done = 0;
                 while Instant::now() < end {
-                    let keyspace = member.within(&name((writer + done) % active));
+                    let keyspace = member.within(&name((writer * active / count + done) % active));
                     done += u64::from(put(&keyspace, writer).await);
                 }
                 done

@@ -54,6 +54,7 @@ impl From<String> for Failure {
 pub fn serve(config: &Config) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
+        .on_thread_park(quorate::io::memory::tidy)
         .build()
         .map_err(|error| format!("no runtime: {error}"))?;
     let mut io = tokio_backend::io(runtime.handle().clone());

@@ -11,11 +11,13 @@ use bytes::Bytes;
 use http_body::{Body, Frame};
 use quorate::api::naming::KEYSPACE_HEADER;
 use quorate::api::server::{Answer as _, Via};
+use quorate::node::NodeHandle;
+use quorate::types::NodeId;
 use quorate::types::prng::Prng;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
@@ -44,11 +46,12 @@ pub struct Line {
     delays: Arc<Mutex<Prng>>,
     /// Sent with every request.
     metadata: http::HeaderMap,
+    is_relayed: bool,
 }
 
 impl Line {
     pub fn new(world: Arc<World>, host: usize, delays: Arc<Mutex<Prng>>) -> Line {
-        Line { world, host, delays, metadata: http::HeaderMap::new() }
+        Line { world, host, delays, metadata: http::HeaderMap::new(), is_relayed: false }
     }
 
     pub fn within(mut self, keyspace: &str) -> Line {
@@ -80,17 +83,48 @@ impl Service<http::Request<tonic::body::Body>> for Line {
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
         request.headers_mut().extend(self.metadata.clone());
         let (there, back) = (self.delay_us(), self.delay_us());
+        let via = Via { is_relayed: self.is_relayed, ..Via::default() };
         let (world, host) = (self.world.clone(), self.host);
         Box::pin(async move {
             world.sleep_us(there).await;
             let Some((front, life)) = world.front(host) else { return Err(Lost) };
             let (head, headed) = oneshot::channel();
             let (parts, piped) = mpsc::channel(PARTS_MAX);
-            serve(&life, front, request, head, parts);
+            serve(&life, front, request, via, head, parts);
             let answer = headed.await.map_err(|_| Lost)?;
             world.sleep_us(back).await;
             Ok(answer.map(|()| Piped { parts: piped, is_over: false }))
         })
+    }
+}
+
+/// What one member relays to another: a line that can be used while their own streams stand.
+#[derive(Clone)]
+pub struct Tunnel {
+    pub world: Weak<World>,
+    pub from: NodeHandle,
+    pub to: NodeId,
+}
+
+impl Service<http::Request<tonic::body::Body>> for Tunnel {
+    type Response = http::Response<Piped>;
+    type Error = Lost;
+    type Future = BoxFuture<http::Response<Piped>, Lost>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Lost>> {
+        Poll::Ready(self.from.reaches(self.to).then_some(()).ok_or(Lost))
+    }
+
+    fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
+        let delays = Arc::new(Mutex::new(Prng::new(self.from.random_id() as u64)));
+        let line = self.world.upgrade().and_then(|world| {
+            let is_it = |host: &usize| {
+                world.front(*host).is_some_and(|it| it.0.node().member_id() == self.to)
+            };
+            let host = world.hosts().find(is_it)?;
+            Some(Line { is_relayed: true, ..Line::new(world, host, delays) })
+        });
+        Box::pin(async { line.ok_or(Lost)?.call(request).await })
     }
 }
 
@@ -104,11 +138,12 @@ fn serve(
     life: &Arc<Life>,
     front: quorate::api::front::Front,
     request: http::Request<tonic::body::Body>,
+    via: Via,
     mut head: oneshot::Sender<http::Response<()>>,
     parts: mpsc::Sender<Part>,
 ) {
     life.spawn(async move {
-        let response = match race(head.closed(), front.answer(request, &Via::default())).await {
+        let response = match race(head.closed(), front.answer(request, &via)).await {
             First::A(()) => return,
             First::B(response) => response,
         };

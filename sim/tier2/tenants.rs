@@ -1,5 +1,5 @@
 //! Tenants: each has keyspaces of its own, and takes them through their lives by the RPCs that an operator has. It
-//! writes, limits, suspends, clones at a revision, lets users count, and deletes, while the faults go on.
+//! writes, moves, limits, suspends, clones at a revision, lets users count, and deletes, while the faults go on.
 //!
 //! Nothing here looks into a member. A tenant is the only writer of its keyspace, and each write names the one before
 //! it, so it takes effect once however often it is sent: what every revision holds is known beforehand. All tenants
@@ -51,6 +51,8 @@ pub struct Tenant {
     /// The value of each write: the first made revision 2.
     writes: Vec<Bytes>,
     has_users: bool,
+    /// 0 is on every member; else the others relay for it.
+    copies: u64,
 }
 
 impl Tenant {
@@ -58,7 +60,8 @@ impl Tenant {
     pub async fn live(world: Arc<World>, number: u64) -> Result<Tenant, Violation> {
         let rng = Arc::new(Mutex::new(world.plan.stream(&format!("tenant-{number}"))));
         let name = format!("tenant-{number}");
-        let mut tenant = Tenant { world, rng, name, writes: Vec::new(), has_users: false };
+        let copies = [0, 0, 1, 2, 3][lock(&rng).below(5) as usize];
+        let mut tenant = Tenant { copies, world, rng, name, writes: Vec::new(), has_users: false };
         tenant.create(false).await;
         for generation in 0..3 {
             for _ in 0..2 + tenant.draw(6) {
@@ -67,6 +70,7 @@ impl Tenant {
                 let pause_us = tenant.draw(tenant.world.plan.chaos_us / 8) >> tenant.draw(6);
                 tenant.world.sleep_us(pause_us).await;
             }
+            tenant.move_on().await;
             tenant.look().await?;
             if generation == 1 && tenant.draw(2) == 0 {
                 tenant.let_users_count().await;
@@ -126,11 +130,13 @@ impl Tenant {
     async fn create(&self, to_load: bool) -> own::Keyspace {
         self.world.story.fired(Fault::GroupCreate);
         self.insist("is created", |line| {
-            let (mut client, name) = (KeyspacesClient::new(line), self.name.clone());
+            let (mut client, name, copies) =
+                (KeyspacesClient::new(line), self.name.clone(), self.copies);
             Box::pin(async move {
                 let create = own::KeyspaceCreateRequest {
                     name: name.clone(),
                     to_load,
+                    copies,
                     ..Default::default()
                 };
                 done_or(client.create(create).await, &ApiError::KeyspaceExists)?;
@@ -151,6 +157,25 @@ impl Tenant {
             Box::pin(async move { KeyspacesClient::new(line).change(change).await })
         })
         .await;
+    }
+
+    /// Pins the keyspace to other members, and does not wait until it is there.
+    async fn move_on(&self) {
+        if self.copies > 0 {
+            let ask = |line| -> BoxFuture<_, Status> {
+                Box::pin(async {
+                    KeyspacesClient::new(line).sites(own::SitesRequest::default()).await
+                })
+            };
+            let sites = self.insist("asks for members", ask).await.into_inner().sites;
+            let ids = sites
+                .iter()
+                .map(|site| site.id)
+                .cycle()
+                .skip(self.draw(sites.len() as u64) as usize);
+            let pins = ids.take(self.copies as usize).collect();
+            self.change(own::KeyspaceChangeRequest { pins, ..Default::default() }).await;
+        }
     }
 
     fn revision(&self) -> i64 {
@@ -240,6 +265,14 @@ impl Tenant {
         if self.draw(2) == 0 {
             let phase = Some(own::KeyspacePhase::Suspended as i32);
             self.change(own::KeyspaceChangeRequest { phase, ..Default::default() }).await;
+            // Folded meanwhile or not, a member that knows of it refuses.
+            self.world.sleep_us(self.draw(SECOND)).await;
+            let line = self.any_line();
+            if self.copies == 0 && self.once(read(line.clone(), everything(0, false))).await.is_ok()
+            {
+                let told = self.once(read(line.within(&source), everything(0, true))).await;
+                is_refused(&source, "what is suspended", told.ok())?;
+            }
         }
         let file = self.insist("is exported", |line| export(line, source.clone())).await;
         let until = (self.draw(2) == 0).then(|| 2 + self.draw(self.writes.len() as u64) as i64);
@@ -297,6 +330,8 @@ impl Tenant {
         };
         self.change(own::KeyspaceChangeRequest { limits: Some(limits), ..Default::default() })
             .await;
+        // Until the members to which it is relayed have heard of it.
+        self.world.sleep_us(SECOND).await;
         let (own, other) = self
             .insist("finds a member that serves both", |line| {
                 let lines =

@@ -8,6 +8,7 @@ use super::judge::Judge;
 use super::log::Heard;
 use super::net::{Fabric, address};
 use super::process::{Costs, Life, io};
+use super::rpc::Tunnel;
 use super::story::{Story, lock};
 use crate::faults::Fault;
 use crate::member::tuned;
@@ -16,6 +17,7 @@ use crate::rules;
 use crate::safety::{broken, rule};
 use madsim::runtime::Handle;
 use quorate::api::front::{Front, Setup};
+use quorate::api::relay::{Relay, Way};
 use quorate::api::rpcs::Counters;
 use quorate::api::server::Answer as _;
 use quorate::api::tokens::AuthOptions;
@@ -287,7 +289,13 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     let shards = Counters::shards(config.client_threads);
     // The least work that a password may cost.
     let options = Arc::new(AuthOptions { bcrypt_cost: 4, ..AuthOptions::default() });
-    let front = Front::new(&running.handle, Setup::new(options, shards[0].clone(), shards.clone()));
+    let weak = world.clone();
+    let open = move |from: &NodeHandle, to| {
+        Way::by(Tunnel { world: weak.clone(), from: from.clone(), to })
+    };
+    let setup = Setup::new(options, shards[0].clone(), shards.clone());
+    let front =
+        Front::new(&running.handle, Setup { relay: Arc::new(Relay::new(Box::new(open))), ..setup });
     let beside = front.beside();
     if let Some(world) = world.upgrade() {
         world.with(host, |machine| {

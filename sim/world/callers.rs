@@ -90,7 +90,7 @@ impl Live {
         caller: Option<&Caller>,
         demand: &Demand,
     ) -> Result<Verdict, StorageError> {
-        let Some(view) = self.applier().view(group) else { return Ok(Ok(())) };
+        let Some(view) = self.view(group) else { return Ok(Ok(())) };
         let auth = view.auth();
         let keys = |id| Ok(view.lease(id, true)?.map(|info| info.keys).unwrap_or_default());
         let lease = |id, need| match auth.check_known(caller) {

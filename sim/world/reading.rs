@@ -109,7 +109,7 @@ impl World {
         caller: Option<Caller>,
     ) -> Checked {
         let live = self.live(m);
-        let Some(view) = live.applier().view(group) else {
+        let Some(view) = live.view(group) else {
             // Not heard of yet, or destroyed.
             return self.refuse(call, ApiError::KeyspaceNotFound, false);
         };

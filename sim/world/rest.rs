@@ -128,11 +128,7 @@ impl World {
     /// Of all groups, by these members.
     fn versions_held(&self, members: &[usize]) -> u64 {
         let live = members.iter().filter_map(|m| self.slots[*m].live.as_ref());
-        live.map(|live| {
-            let applier = live.applier();
-            applier.groups().map(|group| applier.versions(group)).sum::<u64>()
-        })
-        .sum()
+        live.flat_map(|live| live.versions()).map(|(_, held)| held).sum()
     }
 
     /// The newest term of each group.
@@ -163,8 +159,8 @@ impl World {
         if unsaved == 0 && applier.is_too_long() {
             return Some(format!("member {m} rests with a store of {:?}", applier.store().sizes()));
         }
-        for group in applier.groups() {
-            let (held, wanted) = (applier.versions(group), self.judges.history.model(group).kept());
+        for (group, held) in live.versions() {
+            let wanted = self.judges.history.model(group).kept();
             if held != wanted {
                 return Some(format!(
                     "member {m} group {group} holds {held} versions, and {wanted} can be asked for"

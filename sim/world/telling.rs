@@ -172,7 +172,7 @@ impl World {
                     group,
                     condition,
                     row: self.row(m, group),
-                    state: slot.live.as_ref().and_then(|l| l.applier().state_hash(group)),
+                    state: slot.live.as_ref().and_then(|l| l.state_hash(group)),
                     log: self.judges.safety.log_on_disk(slot.node, group),
                 });
             }

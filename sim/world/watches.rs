@@ -316,7 +316,7 @@ impl World {
     fn catch_up(&mut self, m: usize, group: GroupId) -> Checked {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);
-        let Some(view) = live.applier().view(group) else { return Ok(()) };
+        let Some(view) = live.view(group) else { return Ok(()) };
         for _ in 0..PASSES_MAX {
             let Some(room) = live.room(group) else { return Ok(()) };
             let fed = match is_spoilt("watch-feed") {

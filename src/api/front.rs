@@ -30,7 +30,7 @@ use super::tokens::AuthOptions;
 use super::traces::{Open, Tracer};
 use super::users::AuthService;
 use super::watch::WatchService;
-use crate::io::{BoxFuture, Mono};
+use crate::io::{BoxFuture, Mono, biased_select};
 use crate::multiraft::RootState;
 use crate::node::NodeHandle;
 use crate::tls::Guest;
@@ -99,13 +99,21 @@ struct Known {
     root: Arc<RootState>,
     /// Host names of the members.
     members: BTreeSet<String>,
-    /// Of the other keyspaces that were asked for here, by name: the group, and its services once they were needed.
-    further: BTreeMap<String, (GroupId, Option<Front>)>,
+    /// The other keyspaces that were asked for here lately, by name.
+    further: BTreeMap<String, Further>,
+}
+
+struct Further {
+    group: GroupId,
+    /// Its services, once they were needed. They keep it from being folded.
+    front: Option<Front>,
+    is_used: bool,
 }
 
 /// Who answers for a keyspace.
 enum Found {
     Here(Front),
+    Folded(GroupId),
     At(NodeId),
 }
 
@@ -176,10 +184,13 @@ impl Front {
         if !further.contains_key(name) {
             match root.catalogue.find(name).ok_or(ApiError::KeyspaceNotFound)? {
                 GroupId::ROOT => return Ok(Found::Here(self.clone())),
-                group => further.insert(name.to_string(), (group, None)),
+                group => {
+                    further.insert(name.to_string(), Further { group, front: None, is_used: true })
+                }
             };
         }
-        let (group, front) = further.get_mut(name).expect("it is there by now");
+        let Further { group, front, is_used } = further.get_mut(name).expect("it is there by now");
+        *is_used = true;
         if let Some(home) = self.0.node.home_of(*group).filter(|_| !via.is_relayed) {
             return Ok(Found::At(home));
         }
@@ -187,18 +198,32 @@ impl Front {
             let of = |node| Front::of(node, Some(name.to_string()), self.0.setup.clone());
             *front = self.0.node.of_group(*group).map(of);
         }
-        front.clone().map(Found::Here).ok_or(ApiError::KeyspaceElsewhere)
+        let folded = || self.0.node.figures(*group).map(|_| Found::Folded(*group));
+        front.clone().map(Found::Here).or_else(folded).ok_or(ApiError::KeyspaceElsewhere)
     }
 
-    /// Answers in a keyspace that this member has not heard of: another may have, a moment ago.
-    fn answer_within<B>(&self, name: String, request: http::Request<B>, via: Via) -> Answering
+    /// Answers in a keyspace that is `folded`, or that this member has not heard of: another may have, a moment ago.
+    fn answer_within<B>(
+        &self,
+        name: String,
+        folded: Option<GroupId>,
+        request: http::Request<B>,
+        via: Via,
+    ) -> Answering
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
         let front = self.clone();
         Answering::of(async move {
-            let heard = front.0.node.read_barrier().await;
+            let node = &front.0.node;
+            let heard = match folded {
+                Some(group) => Ok(node.unfold(group).await),
+                None => node.read_barrier().await.map(|()| None),
+            };
             match front.find(&name, &via) {
+                Ok(Found::Folded(_)) if folded.is_some() => {
+                    refusal(is_grpc(&request), &ApiError::Stopped.into())
+                }
                 Ok(found) => front.answer_by(found, &name, request, &via).await.map(TonicBody::new),
                 Err(error) => refusal(is_grpc(&request), &heard.err().unwrap_or(error).into()),
             }
@@ -217,6 +242,9 @@ impl Front {
     {
         let home = match found {
             Found::Here(front) => return front.answer_here(request, via),
+            Found::Folded(group) => {
+                return self.answer_within(name.to_string(), Some(group), request, via.clone());
+            }
             Found::At(home) => home,
         };
         let Setup { http, counters, relay, .. } = &self.0.setup;
@@ -280,6 +308,13 @@ impl Services {
             *known = Known { root, members, further: BTreeMap::new() };
         }
         known
+    }
+
+    async fn forget_unused(&self) {
+        loop {
+            self.node.sleep_until(self.node.now() + self.node.fold_time()).await;
+            self.known().further.retain(|_, further| std::mem::take(&mut further.is_used));
+        }
     }
 
     /// The user that a certificate names. One authority may sign for everybody: in a further keyspace it has
@@ -400,7 +435,7 @@ impl Answer for Front {
             Ok(None) => self.answer_here(request, via),
             Ok(Some(name)) => match self.find(&name, via) {
                 Ok(found) => self.answer_by(found, &name, request, via),
-                Err(_) => self.answer_within(name, request, via.clone()),
+                Err(_) => self.answer_within(name, None, request, via.clone()),
             },
             Err(status) => Answering::of(std::future::ready(refusal(is_grpc(&request), &status))),
         }
@@ -411,8 +446,13 @@ impl Answer for Front {
     }
 
     fn beside(&self) -> impl Future<Output = ()> + Send + 'static {
-        let node = self.0.node.clone();
-        async move { node.attend().await }
+        let services = self.0.clone();
+        async move {
+            biased_select! {
+                () = services.node.attend() => {},
+                () = services.forget_unused() => {},
+            }
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use super::timing;
 use crate::node::NodeHandle;
 use crate::node::handle::MemberStatus;
 use crate::node::metrics::{Page, Type};
+use crate::node::slots::Figures;
 use crate::types::command::AlarmKind;
 use crate::types::version::{API_VERSION, ETCD_VERSION};
 use crate::types::{KeyspaceInfo, NodeId, Phase};
@@ -83,31 +84,39 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     let root = node.root();
     if node.is_default() {
         placements(page, node);
+        let (unfolded, folds) = node.folding();
+        page.one(
+            "quorate_keyspaces_unfolded",
+            Type::Gauge,
+            "Keyspaces that are in memory.",
+            unfolded,
+        );
+        page.one(
+            "quorate_keyspace_folds_total",
+            Type::Counter,
+            "How often one has left it.",
+            folds,
+        );
     }
-    let mut told: Vec<_> = match node.is_default() {
-        true => node.further().collect(),
-        false => vec![(node.group(), node.clone())],
+    let told = match node.is_default() {
+        true => root.catalogue.groups.range(..),
+        false => root.catalogue.groups.range(node.group()..=node.group()),
     };
-    told.sort_by_cached_key(|(group, within)| (Reverse(within.view().bytes()), *group));
-    told.truncate(KEYSPACES_TOLD_MAX);
-    let rows: Vec<_> = told
-        .iter()
-        .filter_map(|(group, within)| Some((&root.catalogue.groups.get(group)?.keyspace, within)))
+    let mut rows: Vec<_> = told
+        .filter_map(|(group, listed)| Some((&listed.keyspace, node.figures(*group)?)))
         .collect();
-    type Tells = fn(&KeyspaceInfo, &NodeHandle) -> u64;
+    rows.sort_by_key(|(_, here)| Reverse(here.bytes));
+    rows.truncate(KEYSPACES_TOLD_MAX);
+    type Tells = fn(&KeyspaceInfo, &Figures) -> u64;
     let families: [(&str, &str, Tells); 9] = [
-        ("bytes", "What the keyspace takes of this member's store.", |_, within| {
-            within.view().bytes()
-        }),
+        ("bytes", "What the keyspace takes of this member's store.", |_, here| here.bytes),
         ("quota_bytes", "What it may take; 0 is as much as there is.", |info, _| info.quota_bytes),
-        ("keys", "Its keys.", |_, within| within.view().live_keys()),
-        ("revision", "Its newest revision.", |_, within| within.view().revision().unsigned_abs()),
-        ("watchers", "Who watches it here.", |_, within| within.watch_counts().watchers as u64),
-        ("alarms", "Its active alarms.", |_, within| within.view().alarms(None).len() as u64),
-        ("refused_total", "Requests refused here for its limits.", |_, within| {
-            within.refused_count()
-        }),
-        ("has_leader", "Whether it has a leader.", |_, within| u64::from(within.has_leader())),
+        ("keys", "Its keys.", |_, here| here.keys),
+        ("revision", "Its newest revision.", |_, here| here.revision.unsigned_abs()),
+        ("watchers", "Who watches it here.", |_, here| here.watchers),
+        ("alarms", "Its active alarms.", |_, here| here.alarms),
+        ("refused_total", "Requests refused here for its limits.", |_, here| here.refused),
+        ("has_leader", "Whether it has a leader.", |_, here| u64::from(!here.leader.is_none())),
         ("is_suspended", "Whether its clients are refused.", |info, _| {
             u64::from(info.phase != Phase::Serving)
         }),
@@ -119,8 +128,8 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
             if name.ends_with("_total") { Type::Counter } else { Type::Gauge },
             help,
         );
-        for (info, within) in &rows {
-            page.value(&name, &[("keyspace", &info.name)], tells(info, within));
+        for (info, here) in &rows {
+            page.value(&name, &[("keyspace", &info.name)], tells(info, here));
         }
     }
 }

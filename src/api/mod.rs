@@ -42,7 +42,7 @@ pub mod proto;
 mod range_stream;
 mod reading;
 mod recipe;
-mod relay;
+pub mod relay;
 pub mod rpcs;
 pub mod server;
 mod snapshot;

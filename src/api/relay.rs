@@ -20,13 +20,13 @@ use hyper_util::rt::TokioIo;
 use std::collections::BTreeMap;
 use std::future::{Ready, poll_fn, ready};
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint};
+use tonic::codegen::{BoxFuture, Service};
+use tonic::transport::Endpoint;
 
 /// All that HTTP/2 allows, and little for each stream: a client that does not read holds up nobody else.
 pub const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
@@ -40,27 +40,81 @@ const PORT: &str = "quorate-via-port";
 const PORTS: [Serves; 5] =
     [Serves::Everything, Serves::Grpc, Serves::Http, Serves::Status, Serves::Strangers];
 
+/// Takes requests to one member, and brings the answers.
+#[derive(Clone)]
+pub struct Way(Arc<dyn Fn(Request<Body>) -> Passing + Send + Sync>);
+type Passing = BoxFuture<Response<Body>, Status>;
+
+impl Way {
+    pub fn by<S, B>(service: S) -> Way
+    where
+        S: Service<Request<Body>, Response = Response<B>, Future: Send>
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
+    {
+        Way(Arc::new(move |request| {
+            let mut service = service.clone();
+            Box::pin(async move {
+                poll_fn(|cx| service.poll_ready(cx)).await.map_err(|_| unreached())?;
+                Ok(service.call(request).await.map_err(|_| unreached())?.map(Body::new))
+            })
+        }))
+    }
+
+    /// The tunnel is opened when it is needed, and again after it has ended.
+    fn by_tunnel(node: &NodeHandle, member: NodeId) -> Way {
+        let endpoint = Endpoint::from_static("http://member")
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .http2_keep_alive_interval(SILENCE)
+            .keep_alive_timeout(SILENCE)
+            .keep_alive_while_idle(true)
+            // No refusal that quotes a request, and no number of cancelled ones, may end it for all.
+            .http2_max_header_list_size(u32::MAX / 8)
+            .http2_max_local_error_reset_streams(None);
+        Way::by(endpoint.connect_with_connector_lazy(Opener { node: node.clone(), member }))
+    }
+}
+
+impl Service<Request<Body>> for Way {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = Passing;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+    fn call(&mut self, request: Request<Body>) -> Passing {
+        self.0(request)
+    }
+}
+
+type Opens = dyn Fn(&NodeHandle, NodeId) -> Way + Send + Sync;
+
 /// One serving thread's ways to the other members.
-#[derive(Default)]
-pub struct Relay(Mutex<BTreeMap<NodeId, Channel>>);
+pub struct Relay {
+    ways: Mutex<BTreeMap<NodeId, Way>>,
+    open: Box<Opens>,
+}
+
+impl Default for Relay {
+    fn default() -> Relay {
+        Relay::new(Box::new(Way::by_tunnel))
+    }
+}
 
 impl Relay {
-    /// Its tunnel is opened when it is needed, and again after it has ended.
-    pub fn to(&self, node: &NodeHandle, member: NodeId) -> Channel {
-        let new = || {
-            Endpoint::from_static("http://member")
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .http2_keep_alive_interval(SILENCE)
-                .keep_alive_timeout(SILENCE)
-                .keep_alive_while_idle(true)
-                // No refusal that quotes a request, and no number of cancelled ones, may end it for all.
-                .http2_max_header_list_size(u32::MAX / 8)
-                .http2_max_local_error_reset_streams(None)
-                .connect_with_connector_lazy(Opener { node: node.clone(), member })
-        };
-        let mut channels = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        channels.entry(member).or_insert_with(new).clone()
+    /// The simulator has no HTTP/2, and opens ways of its own.
+    pub fn new(open: Box<Opens>) -> Relay {
+        Relay { ways: Mutex::default(), open }
+    }
+
+    pub fn to(&self, node: &NodeHandle, member: NodeId) -> Way {
+        let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
+        ways.entry(member).or_insert_with(|| (self.open)(node, member)).clone()
     }
 }
 
@@ -124,7 +178,7 @@ pub fn is_told(headers: &HeaderMap) -> bool {
 }
 
 pub async fn pass(
-    mut to: Channel,
+    mut to: Way,
     request: Request<Body>,
     is_grpc: bool,
     begun: Begun,
@@ -132,10 +186,7 @@ pub async fn pass(
     // Anything else has no path, and cannot be said in HTTP/2.
     let is_sound =
         request.method() != http::Method::CONNECT && request.uri().path().starts_with('/');
-    if is_sound
-        && poll_fn(|cx| to.poll_ready(cx)).await.is_ok()
-        && let Ok(answer) = to.call(request).await
-    {
+    if is_sound && let Ok(answer) = to.call(request).await {
         return answer.map(|body| Body::new(Passed { body, is_grpc, _begun: begun }));
     }
     refusal(is_grpc, &unreached())

@@ -341,6 +341,7 @@ impl<A: Answer> Serving<A> {
     fn run(self, inbox: mpsc::Receiver<Arrival>, accept: Option<Accepting>) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
+            .on_thread_park(crate::io::memory::tidy)
             .build()
             .expect("the kernel has room for one more epoll");
         runtime.block_on(async {

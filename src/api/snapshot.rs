@@ -48,6 +48,11 @@ pub async fn stream(
     of: &NodeHandle,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
     let place = node.place().await?;
+    // All first, so that their views are of one moment.
+    let mut unfolded = Vec::new();
+    for &group in node.root().catalogue.groups.keys().filter(|_| of.is_default()) {
+        unfolded.extend(node.unfold(group).await);
+    }
     let contents = Contents::of_node(of)?;
     let elsewhere = |group: &GroupId| of.is_default() && node.home_of(*group).is_some();
     let left_out = node.root().catalogue.placements().filter(|(group, _)| elsewhere(group)).count();

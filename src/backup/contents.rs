@@ -201,7 +201,7 @@ impl Contents {
 
     /// Of a member that runs: of the keyspace that the handle is for, as if it were a cluster of its own;
     /// of the default one with all others, save those that are being loaded or live on other members. Refused
-    /// while this member lags behind the end of a load.
+    /// while this member lags behind the end of a load, or has one of them folded.
     pub fn of_node(node: &NodeHandle) -> Result<Contents, ApiError> {
         let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
         let view = |of: &NodeHandle| {
@@ -219,9 +219,8 @@ impl Contents {
             });
             members = root.members.values().cloned().collect();
             removed = root.removed.iter().copied().collect();
-            let further = node.further().filter(|(group, _)| listed.contains_key(group));
-            for (group, within) in further {
-                let view = view(&within)?;
+            for &group in listed.keys() {
+                let view = view(&node.of_group(group).ok_or(ApiError::KeyspaceElsewhere)?)?;
                 if !view.is_whole(root.catalogue.groups[&group].was_made_to_load) {
                     return Err(ApiError::KeyspaceLoading);
                 }

@@ -66,6 +66,17 @@ impl Cache {
         Some(Arc::clone(&slot.node))
     }
 
+    pub fn remove(&self, at: &PageRef) {
+        let mut shard = self.shard(at.page).lock().expect("no holder panics");
+        if let Some(&index) = shard.by_page.get(&at.page) {
+            self.bytes.fetch_sub(shard.take(index).bytes as u64, Ordering::Relaxed);
+        }
+        if shard.slots.len() < shard.slots.capacity() / 4 {
+            shard.slots.shrink_to_fit();
+            shard.by_page.shrink_to_fit();
+        }
+    }
+
     /// Drops clean nodes until no shard has more than its part of `limit`, unless all together have
     /// no more than that.
     pub fn shrink(&self, limit: usize) {

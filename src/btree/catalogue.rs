@@ -12,7 +12,7 @@ use super::store::rooted;
 use super::tree::TreeKind;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 #[derive(Clone, Debug, Default)]
@@ -21,6 +21,45 @@ pub(super) struct Catalogue {
     pub root: Root,
     pub trees: BTreeMap<(GroupId, TreeKind), Root>,
     pub metas: BTreeMap<GroupId, Bytes>,
+}
+
+/// Of the groups whose metas differ between two checkpoints, what the older one has.
+pub(super) type OlderMetas = BTreeMap<GroupId, Option<Bytes>>;
+
+impl Catalogue {
+    /// What it says of some groups, or of all.
+    pub fn part(&self, groups: Option<&BTreeSet<GroupId>>) -> Catalogue {
+        let Some(groups) = groups else { return self.clone() };
+        let mut part = Catalogue { root: self.root.clone(), ..Catalogue::default() };
+        for &group in groups {
+            let trees = self.trees.range((group, TreeKind(0))..=(group, TreeKind(u8::MAX)));
+            part.trees.extend(trees.map(|(key, root)| (*key, root.clone())));
+            part.metas.extend(self.metas.get(&group).map(|meta| (group, meta.clone())));
+        }
+        part
+    }
+
+    /// Puts `new` in the place of its part `old`.
+    pub fn replace(&mut self, old: &Catalogue, new: Catalogue) {
+        for key in old.trees.keys().filter(|key| !new.trees.contains_key(key)) {
+            self.trees.remove(key);
+        }
+        for group in old.metas.keys().filter(|group| !new.metas.contains_key(group)) {
+            self.metas.remove(group);
+        }
+        self.trees.extend(new.trees);
+        // Those that are equal stay where they are in memory.
+        self.metas.extend(
+            new.metas.into_iter().filter(|(group, meta)| old.metas.get(group) != Some(meta)),
+        );
+        self.root = new.root;
+    }
+
+    pub fn metas_before(&self, newer: &Catalogue) -> OlderMetas {
+        let groups = self.metas.keys().chain(newer.metas.keys());
+        let differing = groups.filter(|group| self.metas.get(group) != newer.metas.get(group));
+        differing.map(|group| (*group, self.metas.get(group).cloned())).collect()
+    }
 }
 
 const ROOT_BYTES: usize = PageRef::BYTES + 24;
@@ -79,6 +118,9 @@ pub(super) fn read(pager: &Pager, meta: &Meta) -> Result<Catalogue, StorageError
     if let Some(page) = meta.catalogue {
         read_below(pager, &page, meta.catalogue_level, &mut pages_left, &mut catalogue)?;
     }
+    // Maps that were filled in order are half empty.
+    catalogue.trees = catalogue.trees.into_iter().collect();
+    catalogue.metas = catalogue.metas.into_iter().collect();
     Ok(catalogue)
 }
 

@@ -56,6 +56,8 @@ pub struct CheckpointJob {
     waiting: VecDeque<Changed>,
     /// Trees that the catalogue has and the caller did not list.
     dropped: VecDeque<((GroupId, TreeKind), Root)>,
+    /// Of the groups that it is about: as it was, and as it is to be.
+    before: Catalogue,
     catalogue: Catalogue,
     metas: BTreeMap<GroupId, Bytes>,
     /// Loaders' pages that belong to the forest from this checkpoint on.
@@ -131,6 +133,7 @@ impl CheckpointJob {
             phase: Phase::Compare,
             waiting: VecDeque::new(),
             dropped: VecDeque::new(),
+            before: Catalogue::default(),
             catalogue: Catalogue::default(),
             metas,
             loose: Vec::new(),
@@ -147,7 +150,10 @@ impl CheckpointJob {
     /// Finds what has changed. Part of the job, not of `begin_checkpoint`: with thousands of
     /// trees it takes milliseconds that the caller does not have.
     fn compare(&mut self, store: &StoreInner) -> Phase {
-        self.catalogue = store.state().catalogue.clone();
+        let state = store.state();
+        self.before = state.catalogue.part(state.part.as_ref());
+        drop(state);
+        self.catalogue = self.before.clone();
         let mut unlisted = self.catalogue.trees.clone();
         for (group, kind, view) in &self.trees {
             let key = (*group, *kind);
@@ -337,7 +343,10 @@ impl CheckpointJob {
             let root = &mut self.catalogue.root;
             relocate::relocate(&store.pager, root, tail, b"", NODES_PER_STEP)?;
         }
-        Ok(Phase::Catalogue(Walk::new(&self.catalogue.root), before))
+        Ok(Phase::Catalogue(
+            Walk { caches_leaves: false, ..Walk::new(&self.catalogue.root) },
+            before,
+        ))
     }
 
     fn put(&mut self, store: &StoreInner, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
@@ -381,8 +390,8 @@ impl CheckpointJob {
         // What the writers have added since the views were taken stays on top.
         store.in_use.fetch_add(meta.used as i64 - self.in_use_before, Ordering::Relaxed);
         let catalogue = std::mem::take(&mut self.catalogue);
-        let before = std::mem::replace(&mut state.catalogue, catalogue);
-        state.older_metas = before.metas;
+        state.older_metas = self.before.metas_before(&catalogue);
+        state.catalogue.replace(&self.before, catalogue);
         state.meta = meta;
         store.epochs.done();
         drop(state);
@@ -410,11 +419,13 @@ struct Walk {
     stack: Vec<(Arc<Node>, usize)>,
     /// First pages of the clean subtrees that written nodes refer to.
     kept: Set<u64>,
+    /// Not those of the catalogue, which is in memory anyway.
+    caches_leaves: bool,
 }
 
 impl Walk {
     fn new(root: &Root) -> Walk {
-        let mut walk = Walk { stack: Vec::new(), kept: Set::default() };
+        let mut walk = Walk { stack: Vec::new(), kept: Set::default(), caches_leaves: true };
         if let Some(super::node::Child::Mem(node)) = &root.child
             && node.written().is_none()
         {
@@ -433,7 +444,7 @@ impl Walk {
             let Some((node, next)) = self.stack.last_mut() else { return Ok(true) };
             if node.is_leaf() || *next == node.body.len() {
                 let (node, _) = self.stack.pop().expect("the top was just there");
-                write_node(store, writer, &node)?;
+                write_node(store, writer, &node, self.caches_leaves)?;
                 return Ok(self.stack.is_empty());
             }
             let i = *next;
@@ -458,13 +469,12 @@ fn write_node(
     store: &StoreInner,
     writer: &mut RunWriter,
     node: &Arc<Node>,
+    caches_leaves: bool,
 ) -> Result<(), StorageError> {
     let record = |i| written_record(node, i);
     let at = writer.node(store, node.level, &node.body, record)?;
     node.set_written(at);
-    if node.is_leaf() {
-        store.pager.keep(at, Arc::clone(node));
-    } else {
+    if !node.is_leaf() {
         // The node itself holds its children in memory; the cached one must not.
         let mut body = node.body.unshared();
         for (i, record) in (0..body.len()).filter_map(|i| Some((i, record(i)?))).collect::<Vec<_>>()
@@ -473,6 +483,8 @@ fn write_node(
         }
         let clean = Node::clean(node.level, body, at, &store.pager.counters);
         store.pager.keep(at, Arc::new(clean));
+    } else if caches_leaves {
+        store.pager.keep(at, Arc::clone(node));
     }
     Ok(())
 }
@@ -510,6 +522,8 @@ impl Diff {
                 }
             }
         }
+        // Only old views can still ask for them.
+        freed.iter().for_each(|at| store.pager.cache.remove(at));
         let mut space = store.space();
         space.ensure_read(&store.pager)?;
         for page in freed {

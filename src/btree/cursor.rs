@@ -18,22 +18,13 @@ pub struct Cursor {
     path: Vec<(Arc<Node>, usize)>,
     /// The leaf and the gap in it, `0..=len`. `None` before the first seek and in empty trees.
     leaf: Option<(Arc<Node>, usize)>,
-    /// Whether leaves that it has to read stay in the cache.
-    keeps: bool,
+    /// What it may still add to the cache.
+    bytes_left: usize,
 }
 
 impl Cursor {
-    pub(super) fn new(view: View, keeps: bool) -> Cursor {
-        Cursor { view, path: Vec::new(), leaf: None, keeps }
-    }
-
-    fn child(&self, node: &Node, i: usize) -> Result<Arc<Node>, StorageError> {
-        let pager = self.view.pager();
-        if self.keeps || node.level > 1 || node.kid(i).is_some() {
-            pager.child(node, i)
-        } else {
-            pager.load_once(&node.body.record(i).page, 0)
-        }
+    pub(super) fn new(view: View, bytes_left: usize) -> Cursor {
+        Cursor { view, path: Vec::new(), leaf: None, bytes_left }
     }
 
     /// `next` then yields the first entry at or above `key`, `prev` the last one below it.
@@ -77,7 +68,7 @@ impl Cursor {
                 self.leaf = Some((node, at));
                 return Ok(());
             }
-            let child = self.child(&node, at)?;
+            let child = self.view.pager().child_on_walk(&node, at, &mut self.bytes_left)?;
             self.path.push((node, at));
             node = child;
         }
@@ -118,7 +109,8 @@ impl Cursor {
             return Ok(false);
         };
         let at = self.path[turn].1 + 1;
-        let child = self.child(&self.path[turn].0, at)?;
+        let child =
+            self.view.pager().child_on_walk(&self.path[turn].0, at, &mut self.bytes_left)?;
         self.path.truncate(turn + 1);
         self.path[turn].1 = at;
         self.leaf = None;
@@ -131,7 +123,8 @@ impl Cursor {
             return Ok(false);
         };
         let at = self.path[turn].1 - 1;
-        let child = self.child(&self.path[turn].0, at)?;
+        let child =
+            self.view.pager().child_on_walk(&self.path[turn].0, at, &mut self.bytes_left)?;
         self.path.truncate(turn + 1);
         self.path[turn].1 = at;
         self.leaf = None;

@@ -52,11 +52,13 @@ pub struct Finder {
     /// Where the last key was, or would have been.
     leaf: Option<Arc<Node>>,
     descents: usize,
+    /// What it may still add to the cache.
+    bytes_left: usize,
 }
 
 impl Finder {
     pub(super) fn new(view: View) -> Finder {
-        Finder { view, leaf: None, descents: 0 }
+        Finder { bytes_left: view.pager().walk_bytes(), view, leaf: None, descents: 0 }
     }
 
     /// How many keys were not near the one before them.
@@ -69,7 +71,11 @@ impl Finder {
             self.descents += 1;
             let Some(mut node) = self.view.root_node()? else { return Ok(None) };
             while !node.is_leaf() {
-                node = self.view.pager().child(&node, node.body.child_for(key))?;
+                node = self.view.pager().child_on_walk(
+                    &node,
+                    node.body.child_for(key),
+                    &mut self.bytes_left,
+                )?;
             }
             self.leaf = Some(node);
         }

@@ -77,7 +77,7 @@
 //!   CRC fails: the store is `n - 1`, whose meta is on the other page.
 //! - after (4): the store is `n`. Pages that only `n - 2` used may be taken by `n + 1` now; those
 //!   that only `n - 1` used may not until `n + 1` is durable, because `n - 1` is what is left
-//!   should the meta of `n` rot. `older_group_metas` says what of the log that case needs.
+//!   should the meta of `n` rot. `metas_of` says what of the log that case needs.
 //! - while the file is cut after (4): only pages go that neither `n` nor `n - 1` uses, and a
 //!   length that survives from before or after the cut covers both.
 //!

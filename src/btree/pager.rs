@@ -110,6 +110,34 @@ impl Pager {
         }
     }
 
+    /// What one walk may add to the cache. One over everything leaves others their nodes, and takes little memory;
+    /// walks that come again find more each time.
+    pub fn walk_bytes(&self) -> usize {
+        self.cache_bytes / 24
+    }
+
+    /// As `child`, and a leaf that has to be read is kept only while the walk has `bytes_left`.
+    pub fn child_on_walk(
+        &self,
+        node: &Node,
+        i: usize,
+        bytes_left: &mut usize,
+    ) -> Result<Arc<Node>, StorageError> {
+        if node.level != 1 || node.kid(i).is_some() {
+            return self.child(node, i);
+        }
+        let at = node.body.record(i).page;
+        if let Some(leaf) = self.cache.get(&at).filter(|leaf| leaf.is_leaf()) {
+            return Ok(leaf);
+        }
+        let leaf = Arc::new(self.read(&at, 0)?);
+        if *bytes_left > 0 {
+            *bytes_left = bytes_left.saturating_sub(leaf.bytes());
+            self.keep(at, Arc::clone(&leaf));
+        }
+        Ok(leaf)
+    }
+
     /// The inner node in `slot` for changing, its child `i` in memory. The child is read first:
     /// after an error the node is as it was.
     pub fn parent_mut<'a>(

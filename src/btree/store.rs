@@ -3,7 +3,7 @@
 use super::allocator::Space;
 use super::bulk::BulkLoader;
 use super::cache::Cache;
-use super::catalogue::{self, Catalogue};
+use super::catalogue::{self, Catalogue, OlderMetas};
 use super::checkpoint::CheckpointJob;
 use super::epoch::{Epochs, Pin};
 use super::meta::{META_PAGES, Meta, StoreIdentity};
@@ -16,7 +16,7 @@ use crate::io::{Disk, File, OpenMode};
 use crate::types::StorageError;
 use crate::types::{GroupId, limits};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -72,8 +72,10 @@ pub(super) struct StoreInner {
 pub(super) struct State {
     pub meta: Meta,
     pub catalogue: Catalogue,
-    /// The group metas of the other valid checkpoint.
-    pub older_metas: BTreeMap<GroupId, Bytes>,
+    /// Where the other valid checkpoint differs.
+    pub older_metas: OlderMetas,
+    /// The groups that the checkpoint which began last is about, unless it is about all.
+    pub part: Option<BTreeSet<GroupId>>,
 }
 
 impl StoreInner {
@@ -206,13 +208,11 @@ impl Store {
         // A damaged older checkpoint is no reason to refuse the newest: it counts as absent.
         let older = older.and_then(|older| {
             let read = catalogue::read(&pager, &older).ok()?;
-            Some((older, read.metas))
+            Some((older, read.metas_before(&catalogue)))
         });
-        let (older, older_metas) = match older {
-            Some((older, metas)) => (Some(older), metas),
-            None => (None, catalogue.metas.clone()),
-        };
-        let state = State { meta: newest.clone(), catalogue, older_metas };
+        let (older, older_metas) = older.unzip();
+        let older_metas = older_metas.unwrap_or_default();
+        let state = State { meta: newest.clone(), catalogue, older_metas, part: None };
         Ok(Store(Arc::new(StoreInner {
             disk,
             pager,
@@ -255,10 +255,19 @@ impl Store {
     pub fn group_metas(&self) -> BTreeMap<GroupId, Bytes> {
         self.0.state().catalogue.metas.clone()
     }
-    /// What each group noted with the older of the two valid checkpoints: if the newest meta page
-    /// is lost, this is where replay begins. With one valid checkpoint, that one's.
+    /// What a group noted with the newest checkpoint, and with the older of the two valid ones: if the newest meta
+    /// page is lost, that is where replay begins. With one valid checkpoint, that one's twice.
+    pub fn metas_of(&self, group: GroupId) -> (Option<Bytes>, Option<Bytes>) {
+        let state = self.0.state();
+        let newest = state.catalogue.metas.get(&group).cloned();
+        (newest.clone(), state.older_metas.get(&group).cloned().unwrap_or(newest))
+    }
+    /// The second of `metas_of`, for all groups.
+    #[cfg(any(test, feature = "inside"))]
     pub fn older_group_metas(&self) -> BTreeMap<GroupId, Bytes> {
-        self.0.state().older_metas.clone()
+        let differing = self.0.state().older_metas.clone();
+        let groups = self.group_metas().into_keys().chain(differing.into_keys());
+        groups.filter_map(|group| Some((group, self.metas_of(group).1?))).collect()
     }
     /// The trees of the newest checkpoint. Empty trees are in none.
     pub fn trees(&self) -> Vec<(GroupId, TreeKind)> {
@@ -267,11 +276,14 @@ impl Store {
 
     /// The tree as of the newest checkpoint, empty when that has none. The handle is the tree's
     /// one writer: ask once, not for a tree that lives already, and not for a stored tree while
-    /// a checkpoint is running (which may be about to free its pages).
+    /// a checkpoint of its group is running (which may be about to free its pages).
     pub fn tree(&self, group: GroupId, kind: TreeKind) -> Tree {
-        let root = self.0.state().catalogue.trees.get(&(group, kind)).cloned();
+        let state = self.0.state();
+        let root = state.catalogue.trees.get(&(group, kind)).cloned();
+        let is_passed_over = state.part.as_ref().is_some_and(|part| !part.contains(&group));
+        drop(state);
         assert!(
-            root.is_none() || !self.0.busy.load(Ordering::Acquire),
+            root.is_none() || is_passed_over || !self.0.busy.load(Ordering::Acquire),
             "a stored tree is opened while a checkpoint runs"
         );
         Tree::new(self.clone(), group, kind, root.unwrap_or_default(), None)
@@ -292,6 +304,20 @@ impl Store {
         trees: Vec<(GroupId, TreeKind, View)>,
         metas: BTreeMap<GroupId, Bytes>,
     ) -> CheckpointJob {
+        self.0.state().part = None;
+        CheckpointJob::new(self.clone(), trees, metas)
+    }
+
+    /// The same for the groups of `part` alone. All others stay as they are, and cost nothing.
+    pub fn begin_checkpoint_of(
+        &self,
+        part: BTreeSet<GroupId>,
+        trees: Vec<(GroupId, TreeKind, View)>,
+        metas: BTreeMap<GroupId, Bytes>,
+    ) -> CheckpointJob {
+        let mut listed = trees.iter().map(|tree| &tree.0).chain(metas.keys());
+        assert!(listed.all(|group| part.contains(group)), "a group is listed and passed over");
+        self.0.state().part = Some(part);
         CheckpointJob::new(self.clone(), trees, metas)
     }
 

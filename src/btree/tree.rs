@@ -135,6 +135,22 @@ impl Tree {
         relocate::relocate(self.store.pager(), &mut self.root, limit, from, budget)
     }
 
+    /// Whether the newest checkpoint has it as it is.
+    pub fn is_stored(&self) -> bool {
+        let state = self.store.0.state();
+        let stored = state.catalogue.trees.get(&(self.group, self.kind)).and_then(Root::page);
+        self.loose.is_none()
+            && stored == self.root.page()
+            && stored.is_some() == self.root.child.is_some()
+    }
+
+    /// Nobody will read it for a while: the cache need not keep its root, which is all of a small tree.
+    pub fn leave_cache(&self) {
+        if let Some(at) = self.root.page() {
+            self.store.pager().cache.remove(&at);
+        }
+    }
+
     /// Lets go of the nodes that the checkpoint has written: they can be read back from the file
     /// (and are in the cache for now). Walks only what changed since the checkpoint began.
     pub fn adopt(&mut self, done: &CheckpointDone) {
@@ -272,11 +288,11 @@ impl View {
 
     /// A cursor over this view; it yields nothing before a seek.
     pub fn cursor(&self) -> Cursor {
-        Cursor::new(self.clone(), true)
+        Cursor::new(self.clone(), self.pager().walk_bytes())
     }
 
     /// One for who needs everything once: what others have in the cache stays there.
     pub fn cursor_once(&self) -> Cursor {
-        Cursor::new(self.clone(), false)
+        Cursor::new(self.clone(), 0)
     }
 }

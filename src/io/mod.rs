@@ -17,6 +17,7 @@ pub mod entropy;
 pub mod lines;
 #[cfg(any(test, feature = "inside"))]
 pub mod mem_disk;
+pub mod memory;
 pub mod net;
 pub mod os_disk;
 mod parked;

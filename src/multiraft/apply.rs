@@ -15,6 +15,7 @@ use super::defragment::Defragmentation;
 use super::meta::GroupMeta;
 use super::root::{ROOT_TREE, RootState};
 use super::snapshots::{InstallReady, Pin};
+use super::unused::Unused;
 use crate::btree::{Store, Tree, TreeKind};
 use crate::codec::command::decode_proposal;
 use crate::codec::raft::decode_conf_change;
@@ -129,6 +130,8 @@ pub(super) struct GroupState {
     pub meta: GroupMeta,
     /// Answers to physical compactions that have not finished.
     pub deferred: Vec<AppliedEntry>,
+    /// Since it was last looked at for folding.
+    pub is_used: bool,
 }
 
 /// See the module's documentation.
@@ -137,7 +140,9 @@ pub struct Applier {
     pub(super) store: Store,
     pub(super) path: PathBuf,
     pub(super) origin: u64,
-    pub(super) groups: BTreeMap<GroupId, GroupState>,
+    /// Those that are not folded.
+    pub(super) groups: BTreeMap<GroupId, Box<GroupState>>,
+    pub(super) unused: Unused,
     pub(super) root: Arc<RootState>,
     pub(super) root_tree: Tree,
     pub(super) policy: CheckpointPolicy,
@@ -162,8 +167,8 @@ pub struct Applier {
     /// Installed states that no checkpoint holds yet.
     pub(super) owed: Vec<(GroupId, SnapshotMeta)>,
     /// Groups whose background compaction may have something to remove.
-    compacting: BTreeSet<GroupId>,
-    begun: Vec<GroupId>,
+    pub(super) compacting: BTreeSet<GroupId>,
+    pub(super) begun: Vec<(GroupId, LogIndex, KeyspaceView)>,
     /// What both checkpoints hold of group 1, once one was finished.
     pub(super) root_saved: LogIndex,
     pub(super) next_pin: u64,
@@ -184,8 +189,7 @@ impl Applier {
         for (group, bytes) in store.group_metas() {
             let meta = GroupMeta::decode(&bytes, &path)?;
             let keyspace = Keyspace::open(group, &store)?;
-            let state = GroupState { keyspace, meta, deferred: Vec::new() };
-            groups.insert(group, state);
+            groups.insert(group, GroupState::new(keyspace, meta));
         }
         let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
         let root = Arc::new(RootState::load(&root_tree)?);
@@ -195,6 +199,7 @@ impl Applier {
             origin,
             compacting: groups.keys().copied().collect(),
             groups,
+            unused: Unused::default(),
             root,
             root_tree,
             policy,
@@ -227,6 +232,7 @@ impl Applier {
     pub fn root(&self) -> Arc<RootState> {
         self.root.clone()
     }
+    /// Those that are not folded, of which alone `view`, `meta` and `state_hash` know. At a start none is.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.groups.keys().copied()
     }
@@ -256,10 +262,12 @@ impl Applier {
         entries: &[Entry],
     ) -> Result<Option<AppliedBatch>, StorageError> {
         assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
+        self.unfold(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
             // Destroyed while the job was on its way.
             return Ok(None);
         };
+        state.is_used = true;
         let mut last = entries.first().expect("an apply job has entries");
         // Each entry may change pages of its own, of which every one is kept whole.
         let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
@@ -431,6 +439,10 @@ impl Gathering {
 }
 
 impl GroupState {
+    pub fn new(keyspace: Keyspace, meta: GroupMeta) -> Box<GroupState> {
+        Box::new(GroupState { keyspace, meta, deferred: Vec::new(), is_used: true })
+    }
+
     /// Does nothing for an entry that is no command anyone can decode.
     fn command(
         &mut self,
@@ -600,34 +612,32 @@ impl Applier {
         let gone: Vec<GroupId> = self
             .groups
             .keys()
+            .chain(&self.unused.folded)
             .copied()
             .filter(|group| !root.catalogue.is_on(*group, node))
             .collect();
         for group in gone {
             self.groups.remove(&group);
+            self.unused.folded.remove(&group);
+            self.unused.left.insert(group);
             self.compacting.remove(&group);
             self.forget_owed(group);
             // The next checkpoint lists it no more: its pages are free then.
             self.unsaved_entries += 1;
         }
         for (&group, listed) in &root.catalogue.groups {
-            if self.groups.contains_key(&group) || !listed.is_on(node) {
+            if self.groups.contains_key(&group) || self.is_folded(group) || !listed.is_on(node) {
                 continue;
             }
-            let keyspace = Keyspace::open(group, &self.store)?;
-            let meta = GroupMeta::born(listed, node);
-            let state = GroupState { keyspace, meta, deferred: Vec::new() };
-            self.groups.insert(group, state);
-            self.begun.push(group);
+            self.begin(group, GroupMeta::born(listed, node))?;
             self.unsaved_entries += 1;
         }
         self.save_to_forget();
         Ok(())
     }
 
-    /// Groups that have begun since this was last asked: nothing was applied in them yet that would show
-    /// them to readers.
-    pub fn take_begun(&mut self) -> Vec<GroupId> {
+    /// Groups that were born or unfolded since this was last asked, as they were then.
+    pub fn take_begun(&mut self) -> Vec<(GroupId, LogIndex, KeyspaceView)> {
         std::mem::take(&mut self.begun)
     }
 
@@ -645,6 +655,7 @@ impl Applier {
     /// is owed to it: only when that is durable may the log be told to start there.
     pub fn install(&mut self, ready: InstallReady) -> Result<Option<AppliedBatch>, StorageError> {
         let InstallReady { group, meta, mut trees } = ready;
+        self.unfold(group)?;
         // It may have been destroyed meanwhile.
         if self.groups.get(&group).is_none_or(|state| meta.index <= state.meta.applied) {
             return Ok(None);
@@ -658,8 +669,8 @@ impl Applier {
         let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
         // Physical compactions that wait are answered once the new state is compacted as well.
         let before = self.groups.remove(&group).map(|state| state.deferred);
-        let deferred = before.unwrap_or_default();
-        let state = GroupState { keyspace, meta: known, deferred };
+        let mut state = GroupState::new(keyspace, known);
+        state.deferred = before.unwrap_or_default();
         self.compacting.insert(group);
         self.groups.insert(group, state);
         self.unsaved_entries += 1;
@@ -705,6 +716,7 @@ impl Applier {
 
     /// Pins the state of a group as it is, for another node to fetch.
     pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
+        self.unfold(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
             return Ok(None);
         };

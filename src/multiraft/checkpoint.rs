@@ -1,7 +1,7 @@
 //! When a checkpoint is due, what it covers, and what follows from its end.
 //!
 //! A checkpoint is begun by the applier between two jobs (it freezes every tree of every group
-//! and the groups' metas of that moment), stepped elsewhere, and finished by the applier again.
+//! that is not folded, and the groups' metas of that moment), stepped elsewhere, and finished by the applier again.
 //! It covers only entries the applier has run, and the host gives the applier only entries that
 //! are durable in this node's WAL: so no store is ever ahead of its log, save by an installed
 //! snapshot (see `snapshots`).
@@ -15,7 +15,7 @@ use super::root::ROOT_TREE;
 use crate::btree::{CheckpointDone, CheckpointJob, TreeKind};
 use crate::types::message::SnapshotMeta;
 use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term, limits};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// When a checkpoint is due.
@@ -27,6 +27,8 @@ pub struct CheckpointPolicy {
     pub tail_entries: u64,
     /// A file that is a quarter longer than what it holds, and so many bytes more, is shortened.
     pub slack_bytes: u64,
+    /// A keyspace that is saved, and not used for so long, is folded.
+    pub fold_ms: u64,
 }
 
 impl Default for CheckpointPolicy {
@@ -35,6 +37,7 @@ impl Default for CheckpointPolicy {
             tail_bytes: limits::WAL_TAIL_BYTES,
             tail_entries: limits::WAL_TAIL_ENTRIES,
             slack_bytes: limits::STORE_SLACK_BYTES,
+            fold_ms: 5_000,
         }
     }
 }
@@ -51,13 +54,15 @@ pub(super) struct Running {
     removals: u64,
     /// How many of the owed snapshots it covers.
     owed: usize,
+    /// `Unused::left` when it began.
+    left: BTreeSet<GroupId>,
 }
 
 /// What a finished checkpoint means for the core.
 #[derive(Debug, Default)]
 pub struct CheckpointOutcome {
     /// Per group that either of the two valid metas knows, what both hold:
-    /// `Action::CheckpointDone`.
+    /// `Action::CheckpointDone`. A folded one is among them only once.
     pub held: Vec<(GroupId, LogIndex)>,
     /// Installed snapshots that are durable now: `Action::SnapshotDurable` each, before `held`.
     pub durable: Vec<(GroupId, SnapshotMeta)>,
@@ -165,7 +170,11 @@ impl Applier {
             metas.insert(group, state.meta.encode());
         }
         trees.push((GroupId::ROOT, TreeKind(ROOT_TREE), self.root_tree.view()));
+        let left = std::mem::take(&mut self.unused.left);
+        let ended = left.iter().copied().filter(|group| !self.is_folded(*group));
+        let part = self.groups().chain(ended).collect();
         self.running = Some(Running {
+            left,
             bytes: self.unsaved_bytes,
             entries: self.unsaved_entries,
             removals: self.unsaved_removals,
@@ -173,7 +182,8 @@ impl Applier {
         });
         self.wanted = false;
         self.upkeep_bytes = 0;
-        Ok(self.store.begin_checkpoint(trees, metas))
+        self.unused.rounds = 0;
+        Ok(self.store.begin_checkpoint_of(part, trees, metas))
     }
 
     /// The job has reached its end: the state it froze is durable.
@@ -196,14 +206,17 @@ impl Applier {
         self.look_at_disk();
         self.defragment_if_worth_it();
         let mut held = Vec::new();
-        let older = self.store.older_group_metas();
-        // The newest may know a group that the older one does not, and that is destroyed by now.
-        let newest = self.store.group_metas();
-        for &group in newest.keys().filter(|group| !older.contains_key(group)) {
-            held.push((group, LogIndex::ZERO));
-        }
-        for (group, bytes) in older {
-            held.push((group, GroupMeta::decode(&bytes, &self.path)?.applied));
+        let mut told = running.left;
+        told.extend(self.groups.keys().chain(&self.unused.left));
+        for group in told {
+            match self.store.metas_of(group) {
+                (_, Some(older)) => {
+                    held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
+                }
+                // It may be destroyed by now.
+                (Some(_), None) => held.push((group, LogIndex::ZERO)),
+                (None, None) => {}
+            }
         }
         self.root_saved = root_held(&held);
         self.save_to_forget();
@@ -236,12 +249,13 @@ impl Applier {
         node: NodeId,
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "a member stands alone");
+        assert!(self.unused.folded.is_empty(), "only a member that runs folds keyspaces");
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
         let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
         Arc::make_mut(&mut self.root).gather_on(&mut self.root_tree, node, has)?;
         self.follow_catalogue()?;
         self.unsaved_entries += 1;
-        let alone = |(&group, state): (&GroupId, &mut GroupState)| {
+        let alone = |(&group, state): (&GroupId, &mut Box<GroupState>)| {
             let meta = &mut state.meta;
             meta.conf = ConfState::of_voters(vec![node]);
             meta.installed = (meta.applied, meta.term);

@@ -79,16 +79,15 @@ impl Applier {
     }
 
     fn begin_defragmentation(&mut self, asked: bool) {
-        let compact = |(&group, state): (&GroupId, &super::apply::GroupState)| {
-            (group, state.keyspace.compact_revision())
-        };
+        let targets =
+            self.groups.iter().map(|(&group, it)| (group, it.keyspace.compact_revision()));
         let before = self.store.sizes();
         self.defragmentation = Some(Defragmentation {
             asked,
             before,
             round_bytes: before.file_bytes,
             rounds: 0,
-            phase: Phase::Compacting(self.groups.iter().map(compact).collect()),
+            phase: Phase::Compacting(targets.collect()),
         });
     }
 
@@ -180,6 +179,11 @@ impl Applier {
     ) -> Result<Phase, StorageError> {
         let dirty = self.store.sizes().dirty_bytes;
         let step_pages = (self.cache_bytes_max >> 16).clamp(1, pages_max) as usize;
+        if let Some(&folded) = self.unused.folded.range(group..).next()
+            && self.groups.range(group..folded).next().is_none()
+        {
+            self.unfold(folded)?;
+        }
         let next = match self.groups.range_mut(group..).next() {
             Some((&found, state)) => {
                 // The group that was at its turn may have been destroyed meanwhile.

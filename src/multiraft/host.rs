@@ -15,15 +15,17 @@
 //! - A turn looks at the groups to which something has happened, however many there are.
 //! - A group that rests gets no ticks, and is woken before it is given any work.
 
+use super::folding::{Folding, Unfold};
 use super::silence::Silence;
 use super::trim::LogSizes;
 use super::turn::{ApplyJob, BatchId, InstallWanted, LogRead, SoftState, Turn, WalBatch};
-use crate::raft::{Config, Effect, Effects, Input, Replica};
+use crate::raft::{Config, Effect, Effects, Folded, Input, Replica};
 use crate::types::{
     ConfChange, Entry, EntryKind, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term,
 };
 use crate::wal::{Batch, Record};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// Ticks after which a batch that holds nothing urgent (commit hints, trims) is written anyway.
 const LAZY_TICKS: u32 = 10;
@@ -62,6 +64,25 @@ struct Slot {
     sizes: LogSizes,
 }
 
+#[derive(Debug)]
+struct FoldedSlot {
+    config: Arc<Config>,
+    replica: Folded,
+    sizes: Option<Box<LogSizes>>,
+}
+
+impl Unfold for Slot {
+    type Folded = FoldedSlot;
+    fn unfold(group: GroupId, folded: &FoldedSlot) -> Slot {
+        let replica = Replica::unfold(Config { group, ..*folded.config }, &folded.replica);
+        Slot::new(
+            replica.hard_state(),
+            replica,
+            folded.sizes.as_deref().cloned().unwrap_or_default(),
+        )
+    }
+}
+
 #[derive(Debug, Default)]
 struct Forming {
     records: Vec<Record>,
@@ -96,7 +117,7 @@ struct InFlight {
 #[derive(Debug)]
 pub struct Host {
     node: NodeId,
-    slots: BTreeMap<GroupId, Box<Slot>>,
+    slots: Folding<Slot>,
     /// The groups that do not rest, and for how many ticks each has had no work.
     awake: BTreeMap<GroupId, u32>,
     pub silence: Silence,
@@ -121,7 +142,7 @@ impl Host {
     pub fn new(node: NodeId, policy: TrimPolicy, election_ticks: u32) -> Host {
         Host {
             node,
-            slots: BTreeMap::new(),
+            slots: Folding::default(),
             awake: BTreeMap::new(),
             silence: Silence::new(election_ticks),
             effects: Effects::default(),
@@ -141,27 +162,12 @@ impl Host {
     /// Adds this node's replica of a group, as its log and its state machine were found.
     pub fn add(&mut self, config: Config, boot: crate::raft::Boot) {
         let group = config.group;
-        let (durable, hard) = (boot.last, boot.hard);
         let mut sizes = LogSizes::default();
         for entry in &boot.tail {
             sizes.append(entry.index, entry.cost() as u64);
         }
-        let slot = Slot {
-            replica: Replica::new(config, boot),
-            waiting: VecDeque::new(),
-            durable,
-            durable_commit: hard.commit,
-            cut: None,
-            forming: false,
-            in_flight: false,
-            hard_at: None,
-            append_at: None,
-            hard,
-            sizes,
-        };
         self.awake.insert(group, 0);
-        let before = self.slots.insert(group, Box::new(slot));
-        assert!(before.is_none(), "group {group} was added twice");
+        self.slots.insert(group, Slot::new(boot.hard, Replica::new(config, boot), sizes));
     }
 
     /// Adds a replica that has just been created: the log has nothing of it yet. Whatever it
@@ -250,6 +256,22 @@ impl Host {
         self.step(group, Input::Rest);
         self.slot(group).waiting.shrink_to_fit();
         self.awake.remove(&group);
+    }
+
+    /// Folds the replicas that rest, once the disk has all of them. They have `config` in common, save their seeds.
+    pub fn fold(&mut self, config: Config) {
+        let config = Arc::new(config);
+        self.slots.fold(|group, slot| {
+            let last = slot.replica.last();
+            if self.awake.contains_key(&group)
+                || (slot.durable, slot.durable_commit) != (last, last)
+            {
+                return None;
+            }
+            let replica = slot.replica.fold()?;
+            let sizes = (!slot.sizes.is_small()).then(|| Box::new(slot.sizes.clone()));
+            Some(FoldedSlot { config: config.clone(), replica, sizes })
+        });
     }
 
     /// The group has work, if this node has a replica of it.
@@ -416,7 +438,7 @@ impl Host {
     /// has happened.
     fn check(&self) {
         let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
-            true => &mut self.slots.keys(),
+            true => &mut self.slots.unfolded().map(|(group, _)| group),
             false => &mut self.forming.groups.iter().chain(&self.waiting),
         };
         for group in due {
@@ -590,6 +612,23 @@ fn is_work(input: &Input) -> bool {
 }
 
 impl Slot {
+    /// Of a replica whose whole log is on the disk, and `hard` with it.
+    fn new(hard: HardState, replica: Replica, sizes: LogSizes) -> Slot {
+        Slot {
+            durable: replica.last(),
+            replica,
+            waiting: VecDeque::new(),
+            durable_commit: hard.commit,
+            cut: None,
+            forming: false,
+            in_flight: false,
+            hard_at: None,
+            append_at: None,
+            hard,
+            sizes,
+        }
+    }
+
     /// The log was cut back to `index`: what lies after is not durable until written again.
     fn cut_back(&mut self, index: LogIndex) {
         self.durable = self.durable.min(index);

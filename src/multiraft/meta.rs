@@ -57,7 +57,8 @@ impl GroupMeta {
         put_varint(&mut out, self.installed.0.0);
         put_varint(&mut out, self.installed.1.0);
         encode_conf_state(&self.conf, &mut out);
-        out.freeze()
+        // No larger than it has to be: the store keeps it.
+        Bytes::copy_from_slice(&out)
     }
 
     /// `path` is the store's file, for the error.

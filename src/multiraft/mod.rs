@@ -25,6 +25,7 @@ pub mod catalogue;
 pub mod change;
 pub mod checkpoint;
 pub mod defragment;
+pub mod folding;
 pub mod host;
 pub mod meta;
 pub mod outbox;
@@ -34,6 +35,7 @@ pub mod silence;
 pub mod snapshots;
 pub mod trim;
 pub mod turn;
+mod unused;
 pub mod wire;
 
 pub use apply::Applier;

@@ -2,7 +2,7 @@
 //! heartbeats of many groups ride together.
 
 use super::wire::NodeMessage;
-use crate::types::limits::FRAME_BYTES_MAX;
+use crate::types::limits::{FRAME_BYTES_MAX, QUEUE_ROOM_KEPT};
 use crate::types::{Message, MessageBody, NodeId};
 use std::collections::BTreeMap;
 
@@ -57,6 +57,7 @@ impl Outbox {
         }
         for (&to, (frames, _)) in &mut self.peers {
             frames.drain(..).for_each(|frame| send(to, frame));
+            frames.shrink_to(QUEUE_ROOM_KEPT);
         }
         if self.peers.len() > LISTS_KEPT_MAX {
             self.peers.clear();

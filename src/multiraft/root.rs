@@ -376,7 +376,7 @@ impl RootState {
     /// Reads the membership back from its tree.
     pub fn load(tree: &Tree) -> Result<RootState, StorageError> {
         let mut root = RootState::default();
-        let mut cursor = tree.view().cursor();
+        let mut cursor = tree.view().cursor_once();
         cursor.seek_first()?;
         while let Some((key, value, _live)) = cursor.next()? {
             let damaged = |found: &str| {

@@ -59,6 +59,11 @@ impl LogSizes {
         }
     }
 
+    /// Whether the log is too short for its size to matter.
+    pub fn is_small(&self) -> bool {
+        self.marks.len() <= 1
+    }
+
     /// The log starts anew.
     pub fn restart(&mut self) {
         *self = LogSizes::default();

@@ -28,6 +28,8 @@ pub const TREE_KINDS: [TreeKind; 5] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS]
 
 /// The format of the state in the META tree; another one is refused.
 const STATE_FORMAT: u64 = 1;
+/// About a hundred users.
+const QUICK_META_BYTES: u64 = 24 << 10;
 
 /// Everything replicated that is not in a tree entry of its own, and the progress of the
 /// physical compaction, which is not replicated and decides nothing.
@@ -341,9 +343,25 @@ impl Keyspace {
         [by_rev, by_key, meta, leases, lease_keys]
     }
 
+    /// Whether `open` takes but a moment: it works out every user's rights.
+    pub fn opens_quickly(&self) -> bool {
+        self.meta.bytes() <= QUICK_META_BYTES
+    }
+
+    /// Whether `open` would give the same again.
+    pub fn is_stored(&mut self) -> bool {
+        self.saved == Some(self.counted()) && self.all_trees().iter().all(|tree| tree.is_stored())
+    }
+
+    /// See [`Tree::leave_cache`].
+    pub fn leave_cache(&mut self) {
+        self.all_trees().iter().for_each(|tree| tree.leave_cache());
+    }
+
     /// Lets go of what a finished checkpoint has written.
     pub fn adopt(&mut self, done: &CheckpointDone) {
         self.all_trees().into_iter().for_each(|tree| tree.adopt(done));
+        self.pins.age();
     }
 
     /// Makes the next checkpoint move what lies beyond `offset` in the store's file: see
@@ -395,6 +413,26 @@ mod tests {
         assert!(save(&mut keyspace) > 0, "others");
         let again = Keyspace::open(GroupId::ROOT, &store).expect("as it was saved");
         assert_eq!(again.applied(), (LogIndex(7), Term(2)));
+    }
+
+    #[test]
+    fn a_list_that_was_not_read_to_its_end_does_not_keep_the_pages_of_others() {
+        let store = Store::in_memory();
+        let mut quiet = Keyspace::open(GroupId(2), &store).expect("an empty one");
+        let mut busy = store.tree(GroupId(3), BY_KEY);
+        quiet.view().pin();
+        for round in 0..200 {
+            busy.put(b"key", vec![round; 100_000].into(), true).expect("no disk");
+            let trees = vec![(GroupId(3), BY_KEY, busy.view())];
+            let done = store.begin_checkpoint(trees, BTreeMap::new()).run().expect("no disk");
+            busy.adopt(&done);
+            quiet.adopt(&done);
+        }
+        assert!(
+            store.sizes().file_bytes < 5_000_000,
+            "of 20 MB that were written: {:?}",
+            store.sizes()
+        );
     }
 
     #[test]

@@ -21,6 +21,8 @@ const PINS_MAX: usize = 32;
 /// anew, so a pin holds back about 8 KiB for each: 4,096 bound it to an eighth of the default cache, and
 /// give a paged list seconds at a thousand writes per second.
 const PIN_AGE_CHANGES_MAX: u64 = 4096;
+/// The same in checkpoints. A pin holds back what any keyspace frees, also while its own does not change.
+const PIN_AGE_CHECKPOINTS_MAX: u8 = 2;
 
 /// By-key roots that a truncated range has pinned, for the pages to come: a read at exactly that
 /// revision then counts and reads as cheaply as one at the newest. Without a pin the same read
@@ -34,6 +36,7 @@ struct Pin {
     by_key: View,
     /// `Keyspace::changes` when it was made.
     changes: u64,
+    checkpoints: u8,
 }
 
 impl Pins {
@@ -52,7 +55,7 @@ impl Pins {
         if pins.len() == PINS_MAX {
             pins.pop_front();
         }
-        pins.push_back(Pin { revision, by_key: by_key.clone(), changes });
+        pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
     }
     /// Lets old pins go. Called by the writer, which never waits for a reader: a lock that is
     /// taken is tried again with the next view.
@@ -60,6 +63,13 @@ impl Pins {
         if let Ok(mut pins) = self.0.try_lock() {
             pins.retain(|pin| changes.saturating_sub(pin.changes) <= PIN_AGE_CHANGES_MAX);
         }
+    }
+    /// A checkpoint has ended.
+    pub fn age(&self) {
+        self.lock().retain_mut(|pin| {
+            pin.checkpoints += 1;
+            pin.checkpoints <= PIN_AGE_CHECKPOINTS_MAX
+        });
     }
     #[cfg(test)]
     pub fn len(&self) -> usize {

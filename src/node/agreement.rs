@@ -154,7 +154,10 @@ impl Core {
         let Some(entry) = self.groups.get_mut(&group) else { return };
         if !entry.leads() {
             let (told, at) = entry.trail_told;
-            let news = entry.applied > told || now >= at + TELL_AGAIN_MS;
+            // There may be thousands of further groups: each tells as often as it could come to rest.
+            let gap_ticks = if group == GroupId::ROOT { 0 } else { self.config.rests.after_ticks };
+            let is_due = now >= at + u64::from(gap_ticks) * self.config.tick_ms;
+            let news = entry.applied > told && is_due || now >= at + TELL_AGAIN_MS;
             let leader = entry.soft.leader;
             if news && !leader.is_none() && entry.fetch.is_none() {
                 entry.trail_told = (entry.applied, now);

@@ -390,7 +390,7 @@ impl Core {
         let others = |entry: &super::group::Group| {
             entry.leads() && entry.conf.voters.iter().any(|&voter| voter != self.config.node)
         };
-        let leads = self.groups.values().any(|entry| others(entry));
+        let leads = self.group_ids().any(|group| others(&self.groups[&group]));
         if !leads || self.now_ms >= since + 2 * self.config.election_ms() {
             self.stop_for.get_or_insert(StopReason::Asked);
         }

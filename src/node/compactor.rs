@@ -23,7 +23,7 @@ const LOOKS: u64 = 10;
 /// Between two compactions by count (etcd: 5 minutes).
 const COUNT_INTERVAL_MS: u64 = 300_000;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Compactor {
     retention: Retention,
     /// The newest revision at each look, oldest first; one may be older than the retention.

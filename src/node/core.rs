@@ -25,6 +25,7 @@ use super::reads::{ROUND_RETRY_MS, Reader};
 use super::requests::{INSIDE_SEQ, Request, RequestKind};
 use super::weights::Weights;
 use crate::multiraft::apply::{AppliedBatch, Pressure};
+use crate::multiraft::folding::Folding;
 use crate::multiraft::host::Host;
 use crate::multiraft::outbox::Outbox;
 use crate::multiraft::root::RootState;
@@ -67,13 +68,15 @@ pub struct Core {
     pub(super) out: Vec<Effect>,
     pub(super) roles: Vec<SoftState>,
     pub(super) stop_for: Option<StopReason>,
-    pub(super) groups: BTreeMap<GroupId, Box<Group>>,
+    pub(super) groups: Folding<Group>,
     /// Groups that rest and are to wake with one of the next ticks.
     pub(super) roused: BTreeSet<GroupId>,
     /// Of these, those in which this member is to take over from an absent leader: they wake first.
     pub(super) inherited: BTreeSet<GroupId>,
     /// Groups in which something may fall due although they rest.
     pub(super) timed: BTreeSet<GroupId>,
+    /// Further groups whose logs are longer than the store needs, and what it holds of each.
+    pub(super) untrimmed: BTreeMap<GroupId, LogIndex>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) root: Arc<RootState>,
     pub(super) now_ms: u64,
@@ -134,7 +137,7 @@ impl Core {
         orphans: BTreeMap<GroupId, raft::Boot>,
     ) -> Core {
         let mut host = Host::new(config.node, config.trim, config.election_ticks);
-        let mut groups = BTreeMap::new();
+        let mut groups = Folding::default();
         let mut pressure = Pressure::default();
         for GroupStart { group, boot, state } in starts {
             let alone = boot.conf.voters == [config.node] && !boot.conf.is_joint();
@@ -148,7 +151,7 @@ impl Core {
                 entry.lessor.changed(change, 0);
             }
             pressure = state.pressure;
-            groups.insert(group, Box::new(entry));
+            groups.insert(group, entry);
             host.add(config.of_group(group), boot);
             if alone {
                 host.step(group, Input::Campaign);
@@ -175,6 +178,7 @@ impl Core {
             roused: BTreeSet::new(),
             inherited: BTreeSet::new(),
             timed: BTreeSet::new(),
+            untrimmed: BTreeMap::new(),
             peers: BTreeMap::new(),
             root,
             now_ms: 0,
@@ -251,6 +255,9 @@ impl Core {
             Action::CheckpointDone { held } => {
                 self.drop_logs(&held);
                 self.trim(held);
+                if !self.has_spare_disk() {
+                    self.trim_again();
+                }
             }
             Action::Space { pressure } => self.pressure = pressure,
             Action::Defragment { token } => self.defragment(token),
@@ -313,7 +320,8 @@ impl Core {
         assert_eq!(known, self.tokens.len(), "every waiting client has one request");
         assert_eq!(requests().filter(|request| request.token.is_some()).count(), known);
         let asks = |entry: &Group| !entry.outgoing.is_empty() || entry.reads.is_queued();
-        let asking = self.groups.iter().filter(|(_, entry)| asks(entry)).map(|(group, _)| group);
+        let asking =
+            self.groups.unfolded().filter(|(_, entry)| asks(entry)).map(|(group, _)| group);
         assert!(
             asking.into_iter().all(|group| self.asking.contains(group)),
             "nobody asks for a group"
@@ -441,6 +449,7 @@ impl Core {
             self.timed.retain(|group| self.groups[group].is_timed());
             self.end_deleted();
             self.plan_moves();
+            self.fold();
         }
         self.tell_forgotten();
         self.tick_leaders();
@@ -461,7 +470,7 @@ impl Core {
             return;
         }
         let now = self.now_ms;
-        for (group, entry) in &self.groups {
+        for (group, entry) in self.groups.unfolded() {
             assert!(!entry.reads.is_late(now), "group {group}: a read waits beyond its time");
         }
         for (seq, request) in &self.requests {
@@ -782,8 +791,9 @@ impl Core {
 
     /// Frees the logs up to what both checkpoints hold, but not after a state that a follower is
     /// still fetching: it would need another one at once.
-    fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
-        for (group, mut index) in held {
+    pub(super) fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
+        for (group, held) in held {
+            let mut index = held;
             let (Some(entry), Some(replica)) =
                 (self.groups.get_mut(&group), self.host.replica(group))
             else {
@@ -800,8 +810,20 @@ impl Core {
             }
             // Followers that are slow can be sent the state instead.
             let is_short = !self.has_spare_disk();
-            self.host.trim(group, index, is_short);
+            let keeps_nothing = is_short || self.rests_everywhere(group);
+            self.host.trim(group, index, keeps_nothing);
+            if keeps_nothing && self.groups[&group].sending.is_empty() {
+                self.untrimmed.remove(&group);
+            } else if group != GroupId::ROOT {
+                self.untrimmed.insert(group, held);
+            }
         }
+    }
+
+    /// No checkpoint speaks of a keyspace that is folded.
+    pub(super) fn trim_again(&mut self) {
+        let held = std::mem::take(&mut self.untrimmed);
+        self.trim(held.into_iter().collect());
     }
 
     pub(super) fn send(&mut self, to: NodeId, message: NodeMessage) {

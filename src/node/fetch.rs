@@ -75,23 +75,18 @@ impl Core {
     }
 
     pub(super) fn start_fetches(&mut self) {
-        let busy = |core: &Core| {
-            let fetches = core.groups.values().filter_map(|entry| entry.fetch.as_ref());
-            fetches.filter(|fetch| fetch.state != State::Queued).count()
-        };
-        for group in self.group_ids().collect::<Vec<_>>() {
-            if busy(self) >= FETCHES_MAX {
-                return;
-            }
+        let fetches = self.groups.unfolded().filter_map(|(group, entry)| {
+            Some((*group, entry.fetch.as_ref()?.state == State::Queued))
+        });
+        let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
+        for (group, _) in queued.into_iter().take(FETCHES_MAX.saturating_sub(busy.len())) {
             let now = self.now_ms;
-            let Some(fetch) = &mut self.group_mut(group).fetch else { continue };
-            if fetch.state == State::Queued {
-                fetch.state = State::Asking;
-                fetch.progress_ms = now;
-                let meta = fetch.meta.clone();
-                self.install(InstallStep::Begin { group, meta });
-                self.ask_chunk(group);
-            }
+            let fetch = self.group_mut(group).fetch.as_mut().expect("it was there a moment ago");
+            fetch.state = State::Asking;
+            fetch.progress_ms = now;
+            let meta = fetch.meta.clone();
+            self.install(InstallStep::Begin { group, meta });
+            self.ask_chunk(group);
         }
     }
 

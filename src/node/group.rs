@@ -10,6 +10,7 @@ use super::lessor::Lessor;
 use super::moves::Mover;
 use super::news::Leaderless;
 use super::reads::Reads;
+use crate::multiraft::folding::Unfold;
 use crate::multiraft::turn::SoftState;
 use crate::raft::{self, Role};
 use crate::types::command::AlarmKind;
@@ -64,6 +65,47 @@ pub(super) struct Group {
     pub roomy_since_ms: Option<u64>,
 }
 
+/// All that there is to know of a group at rest.
+#[derive(Debug)]
+pub(super) struct Folded {
+    soft: SoftState,
+    led_since_ms: u64,
+    voters: Box<[NodeId]>,
+    state_hash: (LogIndex, u64),
+    revision: i64,
+    compacted: i64,
+    compactor: Option<Box<Compactor>>,
+    counts_from: Option<LogIndex>,
+    replaced: LogIndex,
+    held_bytes: u64,
+}
+
+impl Unfold for Group {
+    type Folded = Folded;
+    fn unfold(group: GroupId, folded: &Folded) -> Group {
+        let mut entry = Group {
+            soft: folded.soft,
+            led_since_ms: folded.led_since_ms,
+            conf: ConfState::of_voters(folded.voters.to_vec()),
+            applied: folded.state_hash.0,
+            state_hash: folded.state_hash,
+            revision: folded.revision,
+            compacted: folded.compacted,
+            compactor: folded.compactor.as_deref().cloned(),
+            counts_from: folded.counts_from,
+            replaced: folded.replaced,
+            held_bytes: folded.held_bytes,
+            ..Group::new(group, &raft::Boot::default())
+        };
+        entry.follow_hash(Vec::new());
+        if entry.leads() && entry.counts_from.is_none() {
+            // There is no lease to which a time would matter.
+            entry.lessor.promote(0, 0);
+        }
+        entry
+    }
+}
+
 impl Group {
     /// A group whose state machine has nothing to tell.
     pub fn new(group: GroupId, boot: &raft::Boot) -> Group {
@@ -99,6 +141,29 @@ impl Group {
             corrupt_told_ms: None,
             roomy_since_ms: None,
         }
+    }
+
+    /// Of one that rests; `None` while there is more to know. Older hashes, and when what was told, are forgotten.
+    pub fn fold(&self) -> Option<Folded> {
+        let is_plain = self.conf.has_only_voters()
+            && !self.is_waited_for()
+            && self.lessor.is_empty()
+            && self.alarms.is_empty()
+            && self.mover.is_none()
+            && self.sending.is_empty()
+            && self.promised_bytes == 0;
+        is_plain.then(|| Folded {
+            soft: self.soft,
+            led_since_ms: self.led_since_ms,
+            voters: self.conf.voters.as_slice().into(),
+            state_hash: self.state_hash,
+            revision: self.revision,
+            compacted: self.compacted,
+            compactor: self.compactor.clone().map(Box::new),
+            counts_from: self.counts_from,
+            replaced: self.replaced,
+            held_bytes: self.held_bytes,
+        })
     }
 
     /// The state has grown up to `applied`; `sampled` are hashes on the way.

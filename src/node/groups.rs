@@ -57,7 +57,7 @@ impl Core {
         });
         let boot = raft::Boot { conf: meta.conf, applied: meta.applied, ..log };
         let alone = boot.conf.voters == [self.config.node];
-        self.groups.insert(group, Box::new(Group::new(group, &boot)));
+        self.groups.insert(group, Group::new(group, &boot));
         if is_new {
             self.host.create(config, boot);
         } else {
@@ -90,6 +90,7 @@ impl Core {
         // Only that there is a log counts: no replica begins with it.
         self.orphans.insert(group, raft::Boot::default());
         self.timed.remove(&group);
+        self.untrimmed.remove(&group);
         for waiting in self.group_mut(group).reads.take_all() {
             self.fail_read(group, waiting, ApiError::Stopped);
         }
@@ -213,14 +214,17 @@ impl Core {
         if catalogue.placements().any(|(_, it)| !it.holders.is_disjoint(&leaving)) {
             return;
         }
-        let further = self.groups.iter().filter(|(group, _)| **group != GroupId::ROOT);
-        let further = further.filter(|(group, _)| catalogue.placement(**group).is_none());
+        let mut further = self
+            .group_ids()
+            .filter(|group| *group != GroupId::ROOT && catalogue.placement(*group).is_none());
         // What is in force here has been committed, so the group has let go of them for good.
         let held = |conf: &ConfState| conf.members().iter().any(|id| leaving.contains(id));
         // A configuration this member does not know yet is none that lets go.
-        if further.into_iter().any(|(_, e)| e.conf.voters.is_empty() || held(&e.conf)) {
+        let holds = |e: &Group| e.conf.voters.is_empty() || held(&e.conf);
+        if further.any(|group| self.groups.peek(group, holds) == Some(true)) {
             return;
         }
+        drop(further);
         let conf = change.conf_change(request, &self.root);
         self.host.step(GroupId::ROOT, Input::ProposeConfChange(conf));
     }

@@ -11,7 +11,8 @@ use super::bell::{self, Bell};
 use super::membership::MembershipChange;
 use super::metrics::Page;
 use super::share::Share;
-use super::shared::{Ended, GroupSlot, Shared, lock};
+use super::shared::{Ended, Shared, lock};
+use super::slots::{Figures, GroupSlot};
 use super::telling::Teller;
 use super::watching::WatchStream;
 use crate::auth::AuthState;
@@ -112,14 +113,25 @@ impl NodeHandle {
     pub fn of_thread(&self) -> NodeHandle {
         NodeHandle { bell: Some(Arc::default()), ..self.clone() }
     }
-    /// The same for another keyspace. `None` if this member has not heard of it.
+    /// The same for another keyspace. `None` if this member has not heard of it, or has folded it.
     pub fn of_group(&self, group: GroupId) -> Option<NodeHandle> {
         Some(NodeHandle { slot: self.shared.slot(group)?, ..self.clone() })
     }
-    /// For every keyspace besides the default one, ascending.
-    pub fn further(&self) -> impl Iterator<Item = (GroupId, NodeHandle)> + '_ {
-        let slots = self.shared.slots().into_iter().filter(|slot| slot.group != GroupId::ROOT);
-        slots.map(|slot| (slot.group, NodeHandle { slot, ..self.clone() }))
+    /// As `of_group`, and a folded one is waited for. It is not folded again while the handle lives.
+    pub async fn unfold(&self, group: GroupId) -> Option<NodeHandle> {
+        Some(NodeHandle { slot: self.shared.unfold(group).await?, ..self.clone() })
+    }
+    /// Who keeps handles for later should drop those that were not used for so long.
+    pub fn fold_time(&self) -> Duration {
+        Duration::from_millis(self.shared.fold_ms)
+    }
+    /// Of any keyspace that this member has a replica of; a folded one stays so.
+    pub fn figures(&self, group: GroupId) -> Option<Figures> {
+        self.shared.figures(group)
+    }
+    /// How many keyspaces are not folded, the default one among them, and how often one was.
+    pub fn folding(&self) -> (usize, u64) {
+        (self.shared.slots().len(), self.shared.metrics.folds.load(Ordering::Relaxed))
     }
     pub(super) fn share(&self) -> Option<&Share> {
         self.slot.share.as_ref()
@@ -227,14 +239,14 @@ impl NodeHandle {
             member_id: self.shared.node,
             leader: slot.leader(),
             raft_term: slot.term().0,
-            commit_index: slot.commit.load(Ordering::Relaxed),
+            commit_index: slot.standing.commit.load(Ordering::Relaxed),
             applied_index: slot.applied().0,
             is_learner: self.is_learner(),
             // What no checkpoint has written yet will be in the file.
             db_bytes: pressure.file_bytes.max(pressure.in_use_bytes),
             db_bytes_in_use: pressure.in_use_bytes,
             quota_bytes: self.shared.quota_bytes,
-            leader_changes: slot.leader_changes.load(Ordering::Relaxed),
+            leader_changes: slot.standing.leader_changes.load(Ordering::Relaxed),
             proposals_pending: self.shared.waiters.waiting(),
             proposals_failed: self.shared.metrics.proposals_failed.load(Ordering::Relaxed),
         };
@@ -338,7 +350,7 @@ impl NodeHandle {
     /// Returns once everything acknowledged before the call is visible in `view`.
     pub async fn read_barrier(&self) -> Result<(), ApiError> {
         let group = self.slot.group;
-        if self.slot.alone.load(Ordering::Acquire) && !self.slot.is_closed() {
+        if self.slot.standing.alone.load(Ordering::Acquire) && !self.slot.is_closed() {
             return Ok(());
         }
         let clock = &self.shared.io.clock;

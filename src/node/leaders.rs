@@ -34,6 +34,7 @@ impl Core {
             |_: &NodeId, since: &mut u64| self.now_ms >= *since + self.config.healthy_ms;
         if self.leaders.back_ms.extract_if(.., is_healthy).count() > 0 {
             self.review_leaders();
+            self.trim_again();
         }
         while self.leaders.waiting.len() < GIVEN_PER_TICK
             && let Some(group) = self.leaders.to_give_back.pop_first()
@@ -57,8 +58,9 @@ impl Core {
     }
 
     pub(super) fn review_leaders(&mut self) {
-        let led = self.groups.iter().filter(|(_, entry)| entry.leads());
-        self.leaders.to_give_back.extend(led.map(|(group, _)| *group));
+        let leads =
+            |group: &&GroupId| self.groups.peek(**group, |entry| entry.leads()) == Some(true);
+        self.leaders.to_give_back.extend(self.groups.keys().filter(leads));
     }
 
     /// Who should lead a further group in this member's place.

@@ -7,6 +7,7 @@
 //! It knows nothing of what it carries; bounds are the sender's to keep (`try_send` refuses
 //! beyond a limit, `send` is for what is bounded elsewhere).
 
+use crate::types::limits::QUEUE_ROOM_KEPT;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
@@ -63,6 +64,7 @@ impl<T> Mailbox<T> {
     /// reused for the queue.
     pub fn take(&self, into: &mut Vec<T>) {
         debug_assert!(into.is_empty(), "a batch was not finished");
+        into.shrink_to(QUEUE_ROOM_KEPT);
         std::mem::swap(&mut *self.lock(), into);
     }
 

@@ -49,6 +49,7 @@ pub mod rewrite;
 pub mod share;
 pub mod shared;
 pub mod shell;
+pub mod slots;
 pub mod start;
 pub mod streams;
 pub mod survivor;

@@ -16,10 +16,13 @@
 //!
 //! Safety owes nothing to any of it: to raft, rest is a clock that stands still.
 //!
+//! A group that rests is folded (`multiraft::folding`), and its log is cut as short as the store allows.
+//!
 //! What is timed in a keyspace (leases, the end of an alarm, automatic compaction) is still looked at twice a
 //! second while it rests, and wakes it by what it proposes.
 
 use super::core::Core;
+use super::group::Group;
 use crate::multiraft::wire::{NodeMessage, Pulse};
 use crate::raft::{Input, quorum};
 use crate::types::prng::Prng;
@@ -98,7 +101,7 @@ impl Core {
         if self.host.silence.heard(peer) {
             self.leaders.back_ms.insert(peer, self.now_ms);
             // They may have gone on without it.
-            self.rouse(|core, group| core.groups[&group].leads());
+            self.rouse(|core, group| core.groups.peek(group, Group::leads) == Some(true));
         }
     }
 
@@ -128,12 +131,12 @@ impl Core {
 
     /// Whether those are present whom the replica's role depends on: its quorum, or its leader.
     fn is_upheld(&self, group: GroupId) -> bool {
-        let entry = &self.groups[&group];
         let is_present = |id| self.is_present(id);
-        match entry.leads() {
+        let is_upheld = |entry: &Group| match entry.leads() {
             true => quorum::holds(&entry.conf, is_present),
             false => is_present(entry.soft.leader),
-        }
+        };
+        self.groups.peek(group, is_upheld) == Some(true)
     }
 
     /// Whether the group's leader is absent and it is this member's turn to stand first. If all stood at random,
@@ -178,6 +181,24 @@ impl Core {
         // Whoever wakes may be another process, with other data.
         entry.forget_comparisons();
         entry.parked.shrink_to_fit();
+        if let Some(held) = self.untrimmed.remove(&group) {
+            self.trim(vec![(group, held)]);
+        }
+    }
+
+    /// Twice a second.
+    pub(super) fn fold(&mut self) {
+        let is_needed = |group| self.host.is_awake(group) || self.timed.contains(&group);
+        self.groups.fold(|group, entry| if is_needed(group) { None } else { entry.fold() });
+        self.host.fold(self.config.of_group(GroupId::ROOT));
+    }
+
+    /// Whether all members have the group's whole log, as far as this one can tell.
+    pub(super) fn rests_everywhere(&self, group: GroupId) -> bool {
+        let is_there = |id: &NodeId| self.is_present(*id) && !self.leaders.back_ms.contains_key(id);
+        !self.host.is_awake(group)
+            && !self.roused.contains(&group)
+            && self.groups[&group].conf.members().iter().all(is_there)
     }
 
     /// How many groups do not rest, group 1 among them.
@@ -192,10 +213,13 @@ impl Core {
 
     /// What holds for groups that rest, at the end of every turn.
     pub(super) fn check_rest(&self) {
-        for (&group, entry) in self.groups.iter().filter(|(group, _)| !self.host.is_awake(**group))
+        for (&group, entry) in
+            self.groups.unfolded().filter(|(group, _)| !self.host.is_awake(**group))
         {
             assert!(!entry.is_waited_for(), "group {group} rests while somebody waits");
             assert!(!entry.is_timed() || self.timed.contains(&group), "group {group} oversleeps");
+        }
+        for group in self.group_ids().filter(|group| !self.host.is_awake(*group)) {
             let is_upheld = self.is_upheld(group) || self.roused.contains(&group);
             assert!(is_upheld, "group {group} rests without its leader or its quorum");
         }

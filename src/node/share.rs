@@ -41,20 +41,28 @@ pub struct Share {
     refused: AtomicU64,
 }
 
-impl Default for Share {
-    fn default() -> Share {
+impl Share {
+    pub(super) fn new(refused: u64) -> Share {
         Share {
             rates: Mutex::default(),
             asking: Semaphore::new(PENDING_PROPOSALS_MAX / PARTS),
             writing: Semaphore::new(WRITING_BYTES_MAX),
             reading: Arc::new(Semaphore::new(LONG_READS_MAX / PARTS)),
             to_read: Semaphore::new(LONG_READS_WAITING_MAX / PARTS),
-            refused: AtomicU64::new(0),
+            refused: AtomicU64::new(refused),
         }
     }
-}
 
-impl Share {
+    pub(super) fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
+    }
+
+    /// Whether nobody would have to wait for what was taken.
+    pub(super) fn is_paid(&self, now: Mono) -> bool {
+        let rates = lock(&self.rates);
+        rates.requests.paid.max(rates.bytes.paid) <= now
+    }
+
     /// What was taken under other limits is forgiven.
     pub(super) fn set_limits(&self, limits: &Limits) {
         let mut rates = lock(&self.rates);
@@ -184,11 +192,6 @@ impl NodeHandle {
         let watchers = || lock(&self.slot.watches).watcher_count() as u64;
         let full = self.share().filter(|share| share.is_reached(Limit::Watchers, watchers));
         full.map_or(Ok(()), |share| Err(share.refuse(ApiError::TooManyWatchers)))
-    }
-
-    /// Requests that this member has refused for the keyspace's limits or its share.
-    pub fn refused_count(&self) -> u64 {
-        self.share().map_or(0, |share| share.refused.load(Ordering::Relaxed))
     }
 }
 

@@ -7,107 +7,26 @@ use super::action::{Action, Answer, Token};
 use super::bell::{AnswerSender, Bell, Ring, Woken};
 use super::handle::RequestLimits;
 use super::lanes::Lanes;
+use super::lanes::state::StateJob;
 use super::mailbox::Mailbox;
-use super::membership::keyspace_id;
 use super::metrics::Metrics;
-use super::share::Share;
+use super::slots::{GroupSlot, Slots};
 use super::streams::Streams;
 use super::telling::{Expected, Teller};
-use super::tokens::Tokens;
-use super::watching::WatchRoom;
 use crate::io::Io;
 use crate::multiraft::apply::Pressure;
+use crate::multiraft::checkpoint::CheckpointPolicy;
 use crate::multiraft::root::RootState;
-use crate::mvcc::KeyspaceView;
 use crate::types::map::Map;
-use crate::types::{
-    ApiError, ClusterId, Entry, GroupId, LogIndex, NodeId, Phase, StorageError, Term,
-};
+use crate::types::{ApiError, ClusterId, Entry, GroupId, LogIndex, NodeId, StorageError};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 /// A lock whose data is never half-changed: a panic elsewhere does not matter here.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// One group's published state.
-pub struct GroupSlot {
-    pub group: GroupId,
-    /// What clients of the keyspace are told.
-    pub cluster: ClusterId,
-    /// Clients are not served: the keyspace is suspended, gone, or about to leave this member.
-    is_closed: AtomicBool,
-    /// It has been found to have all of the backup that it was made for, or to need none. That stays so.
-    pub is_whole: AtomicBool,
-    /// The newest applied state: what serializable reads see.
-    pub view: Mutex<KeyspaceView>,
-    pub watches: Mutex<WatchRoom>,
-    pub tokens: Mutex<Tokens>,
-    /// See `Shared::computing`.
-    pub computing: Semaphore,
-    pub share: Option<Share>,
-    pub term: AtomicU64,
-    /// 0 without a leader.
-    pub leader: AtomicU64,
-    pub commit: AtomicU64,
-    pub applied: AtomicU64,
-    pub leader_changes: AtomicU64,
-    /// Whether users count in this keyspace.
-    pub auth_enabled: AtomicBool,
-    /// Somebody sees to watchers that lag.
-    pub is_catching_up: AtomicBool,
-    /// This member is the group's only voter and leads: what it has published is all there is,
-    /// so a linearizable read needs no round.
-    pub alone: AtomicBool,
-}
-
-impl GroupSlot {
-    fn new(shared: &Shared, group: GroupId, view: KeyspaceView) -> GroupSlot {
-        let auth_enabled = view.auth().is_enabled();
-        GroupSlot {
-            group,
-            cluster: keyspace_id(shared.cluster, group),
-            is_closed: AtomicBool::new(false),
-            is_whole: AtomicBool::new(group == GroupId::ROOT),
-            tokens: Mutex::new(Tokens::new(shared.limits.token_ttl_ms)),
-            computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
-            watches: Mutex::new(WatchRoom::new(view.revision(), shared.progress_interval_ms)),
-            view: Mutex::new(view),
-            share: (group != GroupId::ROOT).then(Share::default),
-            term: AtomicU64::new(0),
-            leader: AtomicU64::new(0),
-            commit: AtomicU64::new(0),
-            applied: AtomicU64::new(0),
-            leader_changes: AtomicU64::new(0),
-            auth_enabled: AtomicBool::new(auth_enabled),
-            is_catching_up: AtomicBool::new(false),
-            alone: AtomicBool::new(false),
-        }
-    }
-    pub fn view(&self) -> KeyspaceView {
-        lock(&self.view).clone()
-    }
-    pub fn leader(&self) -> NodeId {
-        NodeId(self.leader.load(Ordering::Acquire))
-    }
-    pub fn term(&self) -> Term {
-        Term(self.term.load(Ordering::Acquire))
-    }
-    pub fn applied(&self) -> LogIndex {
-        LogIndex(self.applied.load(Ordering::Acquire))
-    }
-    pub fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Acquire)
-    }
-    /// Streams look at it when they are woken.
-    fn close(&self, is_closed: bool) {
-        if self.is_closed.swap(is_closed, Ordering::AcqRel) != is_closed {
-            lock(&self.watches).wake_all();
-        }
-    }
 }
 
 /// How many locks the waiters are spread over: answering a batch and registering new requests
@@ -203,8 +122,6 @@ pub trait Observer: Send + Sync {
 /// Long computations at once: passwords are slow to compare on purpose, and whoever sends many
 /// should not take the processors from everybody else.
 const COMPUTING_MAX: usize = 4;
-/// Of these, for one keyspace: whoever sends wrong passwords there keeps nobody from signing in elsewhere.
-const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
 
 /// See the module's documentation.
 pub struct Shared {
@@ -214,10 +131,13 @@ pub struct Shared {
     pub limits: RequestLimits,
     pub quota_bytes: u64,
     pub core: Mailbox<Action>,
+    pub state: Mailbox<StateJob>,
     pub waiters: Waiters,
-    groups: RwLock<BTreeMap<GroupId, Arc<GroupSlot>>>,
+    pub(super) slots: Slots,
     /// How often watchers that asked for it are told of progress.
-    progress_interval_ms: u64,
+    pub progress_interval_ms: u64,
+    /// See `CheckpointPolicy::fold_ms`.
+    pub fold_ms: u64,
     pub root: Mutex<Arc<RootState>>,
     pub pressure: Mutex<Pressure>,
     pub lanes: Lanes,
@@ -264,7 +184,9 @@ impl Shared {
             quota_bytes,
             core: Mailbox::default(),
             waiters: Waiters::default(),
-            groups: RwLock::default(),
+            state: Mailbox::default(),
+            slots: Slots::default(),
+            fold_ms: CheckpointPolicy::default().fold_ms,
             progress_interval_ms,
             root: Mutex::new(root),
             pressure: Mutex::new(pressure),
@@ -295,62 +217,6 @@ impl Shared {
         }
     }
 
-    /// `None` for a group that this member has no replica of.
-    pub fn slot(&self, group: GroupId) -> Option<Arc<GroupSlot>> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
-    }
-    /// Every group's, ascending.
-    pub fn slots(&self) -> Vec<Arc<GroupSlot>> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
-    }
-    fn change_slots<T>(&self, act: impl FnOnce(&mut BTreeMap<GroupId, Arc<GroupSlot>>) -> T) -> T {
-        act(&mut self.groups.write().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// What readers of the group see from now on. Its first view is where it begins for them.
-    pub fn show(&self, group: GroupId, applied: LogIndex, view: KeyspaceView) {
-        let slot = self.slot(group).unwrap_or_else(|| {
-            let slot = Arc::new(GroupSlot::new(self, group, view.clone()));
-            self.change_slots(|slots| slots.insert(group, slot.clone()));
-            slot
-        });
-        let mut shown = lock(&slot.view);
-        // Under the lock: whoever has seen a view with users finds that they count.
-        slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
-        // Readers do not wait for the pages of the old one to be freed.
-        let _old = std::mem::replace(&mut *shown, view);
-        drop(shown);
-        slot.applied.store(applied.0, Ordering::Release);
-    }
-
-    /// The membership, and which keyspaces are served, as they are from now on.
-    pub fn follow(&self, root: Arc<RootState>) {
-        // The state's task may be ahead, and have shown a group that this root does not place here yet.
-        let before = lock(&self.root).clone();
-        let is_on = |root: &RootState, group: &GroupId| root.catalogue.is_on(*group, self.node);
-        let gone = |group: &GroupId| is_on(&before, group) && !is_on(&root, group);
-        let gone = self
-            .change_slots(|slots| slots.extract_if(.., |group, _| gone(group)).collect::<Vec<_>>());
-        for (_, slot) in gone {
-            slot.applied.store(0, Ordering::Release);
-            slot.close(true);
-            // Who still has the slot holds on to no page.
-            let mut view = lock(&slot.view);
-            *view = view.emptied();
-        }
-        for slot in self.slots() {
-            if let (Some(share), Some(listed)) =
-                (&slot.share, root.catalogue.groups.get(&slot.group))
-            {
-                share.set_limits(&listed.keyspace.limits);
-                // Watchers go on at the new homes before this replica ceases to hear.
-                let is_leaving =
-                    listed.placement.as_ref().is_some_and(|it| it.is_left_by(self.node));
-                slot.close(listed.keyspace.phase != Phase::Serving || is_leaving);
-            }
-        }
-        *lock(&self.root) = root;
-    }
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }

@@ -95,7 +95,6 @@ pub fn start(shared: Arc<Shared>, member: Engine, streams: Arc<Streams>) -> Runn
     let ways = Ways {
         shared: shared.clone(),
         streams: streams.clone(),
-        state: Arc::default(),
         store: Arc::default(),
         is_save_urgent: Arc::default(),
     };
@@ -122,7 +121,6 @@ fn now_ms(clock: &dyn Clock) -> u64 {
 struct Ways {
     shared: Arc<Shared>,
     streams: Arc<Streams>,
-    state: Arc<Mailbox<StateJob>>,
     store: Arc<Mailbox<StoreJob>>,
     is_save_urgent: Arc<AtomicBool>,
 }
@@ -139,7 +137,7 @@ impl Ways {
         let shared = &self.shared;
         match effect {
             Effect::Core(action) => shared.core.send(action),
-            Effect::State(job) => self.state.send(job),
+            Effect::State(job) => shared.state.send(job),
             Effect::Store(job) => self.store.send(job),
             Effect::Log(_) | Effect::Roles { .. } => {
                 unreachable!("the core's task has these itself")
@@ -203,7 +201,7 @@ impl CoreTask {
             tracing::error!(error = %error, "the log failed; nothing is retried, the member stops");
             self.ways.shared.end(Ended::Storage(error));
         }
-        self.ways.state.send(StateJob::Stop);
+        self.ways.shared.state.send(StateJob::Stop);
     }
 
     async fn turns(&mut self) -> Result<(), StorageError> {
@@ -321,19 +319,20 @@ impl CoreTask {
     /// Makes roles, terms and indexes visible to clients' tasks.
     fn show_roles(&self, roles: &[SoftState], stepped: &BTreeSet<GroupId>) {
         for soft in roles {
-            let Some(slot) = self.ways.shared.slot(soft.group) else { continue };
-            let before = slot.leader.swap(soft.leader.0, Ordering::AcqRel);
+            let Some(shown) = self.ways.shared.standing(soft.group) else { continue };
+            let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
             if before != soft.leader.0 {
-                slot.leader_changes.fetch_add(1, Ordering::Relaxed);
+                shown.leader_changes.fetch_add(1, Ordering::Relaxed);
             }
-            slot.term.store(soft.term.0, Ordering::Release);
+            shown.term.store(soft.term.0, Ordering::Release);
         }
-        for slot in stepped.iter().filter_map(|group| self.ways.shared.slot(*group)) {
-            if let Some(commit) = self.core.commit_index(slot.group) {
-                slot.commit.store(commit.0, Ordering::Relaxed);
+        for &group in stepped {
+            let Some(shown) = self.ways.shared.standing(group) else { continue };
+            if let Some(commit) = self.core.commit_index(group) {
+                shown.commit.store(commit.0, Ordering::Relaxed);
             }
             // Written before the state's task can make a change of configuration visible.
-            slot.alone.store(self.core.reads_alone(slot.group), Ordering::Release);
+            shown.alone.store(self.core.reads_alone(group), Ordering::Release);
         }
     }
 }
@@ -357,15 +356,18 @@ impl StateTask {
         let clock = &shared.io.clock;
         let mut inbox = Vec::new();
         while !self.lane.is_over() {
-            if self.ways.state.is_empty() && self.lane.next(now_ms(&**clock)).is_none() {
+            let now = now_ms(&**clock);
+            self.lane.applier.fold(now, |group| shared.fold(group));
+            let is_busy = self.lane.next(now).is_some() || self.lane.applier.is_fold_due(now);
+            if shared.state.is_empty() && !is_busy {
                 let idle_at = crate::io::Mono(self.lane.idle_at_ms() * 1_000_000);
                 biased_select! {
-                    () = self.ways.state.filled() => {},
+                    () = shared.state.filled() => {},
                     // Who is stopping only waits for its last checkpoint.
                     () = clock.sleep_until(idle_at), if !shared.is_stopping() => {},
                 }
             }
-            self.ways.state.take(&mut inbox);
+            shared.state.take(&mut inbox);
             inbox.drain(..).for_each(|job| self.lane.add(job));
             let began = clock.now();
             let now_ms = began.0 / 1_000_000;
@@ -405,7 +407,7 @@ impl StoreTask {
             tracing::error!(error = %error, "the store failed; nothing is retried, the member stops");
             self.ways.shared.end(Ended::Storage(error));
             // Otherwise the state's task would wait for the end of a checkpoint that has none.
-            self.ways.state.send(StateJob::Abandon);
+            self.ways.shared.state.send(StateJob::Abandon);
         }
     }
 

@@ -66,7 +66,7 @@ async fn opening(
 ) -> Result<Running, OpenError> {
     let (cluster, node) = (boot_config.core.cluster, boot_config.core.node);
     let (data_dir, store) = (boot_config.data_dir.clone(), boot_config.store_path());
-    let quota_bytes = boot_config.core.quota_bytes;
+    let (quota_bytes, fold_ms) = (boot_config.core.quota_bytes, boot_config.checkpoint.fold_ms);
     let mut member = boot::boot(io.disk.clone(), boot_config).map_err(OpenError::Boot)?;
     tracing::info!(
         "local-member-id" = %node,
@@ -95,13 +95,13 @@ async fn opening(
         applier.pressure(),
         config.expected,
     );
-    shared.observer = config.observer;
+    (shared.observer, shared.fold_ms) = (config.observer, fold_ms);
     for group in applier.groups() {
         let view = applier.view(group).expect("the applier named the group");
         // What the store already holds: there may be nothing to apply for a long time.
         shared.show(group, member.core.applied_index(group).unwrap_or_default(), view);
     }
-    shared.follow(applier.root());
+    shared.telling.follow(applier.root());
     let shared = Arc::new(shared);
     let streams = Streams::new(node);
     streams

@@ -7,16 +7,19 @@
 use super::action::Difference;
 use super::lanes::state::Compacted;
 use super::news::News;
+use super::shared::lock;
 use crate::btree::Sizes;
 use crate::codec::command::decode_proposal;
 use crate::io::{Clock, Seldom, Told};
+use crate::multiraft::RootState;
+use crate::multiraft::catalogue::unnamed;
 use crate::multiraft::defragment::Defragmented;
 use crate::multiraft::turn::ApplyJob;
 use crate::raft;
 use crate::types::message::SnapshotMeta;
 use crate::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// A sync of the log that takes longer holds up every write (etcd's bound).
@@ -45,6 +48,8 @@ impl Default for Expected {
 
 /// Who tells; one per member.
 pub struct Teller {
+    /// For the names of keyspaces.
+    root: Mutex<Arc<RootState>>,
     clock: Arc<dyn Clock>,
     expected: Expected,
     cluster: ClusterId,
@@ -60,11 +65,6 @@ pub struct Teller {
     round_trips: Seldom,
 }
 
-/// The field `group` appears for further keyspaces only.
-fn further(group: GroupId) -> Option<u64> {
-    (group != GroupId::ROOT).then_some(group.0)
-}
-
 /// What `NoLeader` and `Leader` say of voters.
 fn ids(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
@@ -78,6 +78,7 @@ impl Teller {
         node: NodeId,
     ) -> Teller {
         Teller {
+            root: Mutex::default(),
             clock,
             expected,
             cluster,
@@ -101,7 +102,7 @@ impl Teller {
             }
             News::NoLeader { group, term, for_ms, away } => tracing::warn!(
                 "local-member-id" = %self.node,
-                group = further(*group),
+                keyspace = self.keyspace(*group),
                 term = term.0,
                 "leaderless-for" = ?Duration::from_millis(*for_ms),
                 "unreachable-voters" = ids(away),
@@ -119,13 +120,13 @@ impl Teller {
             News::AlarmRaised { group, member, alarm } => tracing::warn!(
                 alarm = alarm.name(),
                 from = %member,
-                group = further(*group),
+                keyspace = self.keyspace(*group),
                 "alarm raised"
             ),
             News::AlarmDisarmed { group, member, alarm } => tracing::info!(
                 alarm = alarm.name(),
                 from = %member,
-                group = further(*group),
+                keyspace = self.keyspace(*group),
                 "alarm disarmed"
             ),
             News::MemberAdded(member) => tracing::info!(
@@ -167,6 +168,17 @@ impl Teller {
         }
     }
 
+    pub(super) fn follow(&self, root: Arc<RootState>) {
+        *lock(&self.root) = root;
+    }
+
+    /// The field appears for further keyspaces only.
+    pub(super) fn keyspace(&self, group: GroupId) -> Option<String> {
+        let listed = lock(&self.root).catalogue.groups.get(&group).cloned();
+        let name = || listed.map_or_else(|| unnamed(group).name, |it| it.keyspace.name.clone());
+        (group != GroupId::ROOT).then(name)
+    }
+
     fn leader(&self, group: GroupId, term: u64, leader: NodeId, before: NodeId) {
         let me = self.node;
         let what = if leader.is_none() {
@@ -179,7 +191,7 @@ impl Teller {
         if !leader.is_none() {
             self.campaigns.over();
         }
-        tracing::info!(group = further(group), "raft.node: {me} {what} at term {term}");
+        tracing::info!(keyspace = self.keyspace(group), "raft.node: {me} {what} at term {term}");
     }
 
     fn published(&self, member: &Member) {
@@ -201,37 +213,43 @@ impl Teller {
     /// Of what happens inside of raft, what tells why a leader came or went.
     pub fn note(&self, group: GroupId, note: &raft::Note) {
         use raft::Note;
-        let (me, further) = (self.node, further(group));
+        let me = self.node;
         match note {
             Note::Campaign { term, pre: true } => {
                 // Without a quorum this goes on for as long as that lasts.
                 if let Some(Told { left_out }) = self.campaigns.again(self.clock.now()) {
                     let term = term.0.saturating_sub(1);
                     tracing::info!(
-                        group = further,
+                        keyspace = self.keyspace(group),
                         "left-out" = left_out,
                         "{me} is starting a new election at term {term}"
                     );
                 }
             }
             Note::Campaign { term, pre: false } => {
-                tracing::info!(group = further, "{me} became candidate at term {term}");
+                tracing::info!(
+                    keyspace = self.keyspace(group),
+                    "{me} became candidate at term {term}"
+                );
             }
             Note::ToldToLead { by } => tracing::info!(
-                group = further,
+                keyspace = self.keyspace(group),
                 "{me} received MsgTimeoutNow from {by} and starts an election to get leadership"
             ),
             Note::Elected { term, .. } => {
-                tracing::info!(group = further, "{me} became leader at term {term}");
+                tracing::info!(
+                    keyspace = self.keyspace(group),
+                    "{me} became leader at term {term}"
+                );
             }
             Note::SteppedDown { term, why } => tracing::warn!(
-                group = further,
+                keyspace = self.keyspace(group),
                 term = term.0,
                 reason = why,
                 "{me} stepped down to follower"
             ),
             Note::LogLost { peer, acked, last } => tracing::error!(
-                group = further,
+                keyspace = self.keyspace(group),
                 "remote-peer-id" = %peer,
                 "log-ends-at" = last.0,
                 "had-acknowledged" = acked.0,
@@ -240,7 +258,7 @@ impl Teller {
             Note::TermLeap { from, term } => {
                 if let Some(Told { left_out }) = self.leaps.again(self.clock.now()) {
                     tracing::warn!(
-                        group = further,
+                        keyspace = self.keyspace(group),
                         "remote-peer-id" = %from,
                         "remote-term" = term.0,
                         "left-out" = left_out,
@@ -250,15 +268,18 @@ impl Teller {
                 }
             }
             Note::TransferStarted { to } => {
-                tracing::info!(group = further, "{me} starts to transfer leadership to {to}");
+                tracing::info!(
+                    keyspace = self.keyspace(group),
+                    "{me} starts to transfer leadership to {to}"
+                );
             }
             Note::TransferAborted { to } => tracing::warn!(
-                group = further,
+                keyspace = self.keyspace(group),
                 "transferee-member-id" = %to,
                 "leadership transfer failed"
             ),
             Note::SnapshotNeeded { peer, next } => tracing::info!(
-                group = further,
+                keyspace = self.keyspace(group),
                 "remote-peer-id" = %peer,
                 "next-index" = next.0,
                 "a follower needs entries that are compacted here: it gets a snapshot"
@@ -270,7 +291,7 @@ impl Teller {
     /// Replicas hold different data.
     pub fn difference(&self, group: GroupId, found: &Difference) {
         tracing::error!(
-            group = further(group),
+            keyspace = self.keyspace(group),
             index = found.index.0,
             hashes = ?found.hashes,
             "corrupted-members" = ?found.wrong,
@@ -391,7 +412,7 @@ impl Teller {
 
     pub fn snapshot_offered(&self, group: GroupId, to: NodeId, meta: &SnapshotMeta) {
         tracing::info!(
-            group = further(group),
+            keyspace = self.keyspace(group),
             from = %self.node,
             to = %to,
             "snapshot-index" = meta.index.0,
@@ -400,18 +421,18 @@ impl Teller {
         );
     }
     pub fn snapshot_sent(&self, group: GroupId, to: NodeId, took: Duration, is_ok: bool) {
-        let group = further(group);
+        let keyspace = self.keyspace(group);
         if is_ok {
-            tracing::info!(group, from = %self.node, to = %to, ?took, "sent merged snapshot");
+            tracing::info!(keyspace, from = %self.node, to = %to, ?took, "sent merged snapshot");
         } else {
-            tracing::warn!(group, from = %self.node, to = %to, ?took, "failed to send a snapshot");
+            tracing::warn!(keyspace, from = %self.node, to = %to, ?took, "failed to send a snapshot");
         }
     }
     pub fn snapshot_received(&self, group: GroupId, from: NodeId, took: Duration, is_ok: bool) {
-        let group = further(group);
+        let keyspace = self.keyspace(group);
         if is_ok {
             tracing::info!(
-                group,
+                keyspace,
                 "local-member-id" = %self.node,
                 "remote-snapshot-sender-id" = %from,
                 "download-took" = ?took,
@@ -419,7 +440,7 @@ impl Teller {
             );
         } else {
             tracing::warn!(
-                group,
+                keyspace,
                 "remote-snapshot-sender-id" = %from,
                 ?took,
                 "failed to receive a snapshot; it is asked for again"
@@ -429,7 +450,7 @@ impl Teller {
     /// A fetched state has taken the place of this member's.
     pub fn snapshot_applied(&self, group: GroupId, meta: &SnapshotMeta) {
         tracing::info!(
-            group = further(group),
+            keyspace = self.keyspace(group),
             "incoming-leader-snapshot-index" = meta.index.0,
             "incoming-leader-snapshot-term" = meta.term.0,
             "applied snapshot"
@@ -440,7 +461,7 @@ impl Teller {
     pub fn compacted(&self, done: &Compacted) {
         let (file, in_use) = (done.pressure.file_bytes, done.pressure.in_use_bytes);
         tracing::info!(
-            group = further(done.group),
+            keyspace = self.keyspace(done.group),
             "compact-revision" = done.revision,
             took = ?Duration::from_millis(done.took_ms),
             "removed-versions" = done.removed,

@@ -71,6 +71,10 @@ impl Tokens {
         Some(held.user.clone())
     }
 
+    pub fn holds_any(&self, now_ms: u64) -> bool {
+        self.ends.last().is_some_and(|(until, _)| *until > now_ms)
+    }
+
     fn forget_old(&mut self, now_ms: u64) {
         while self.ends.first().is_some_and(|(until, _)| *until <= now_ms) {
             let (_, token) = self.ends.pop_first().expect("there is a first");

@@ -6,7 +6,8 @@
 use super::bell::{Bell, Ring, Woken};
 use super::effect::Events;
 use super::handle::NodeHandle;
-use super::shared::{GroupSlot, Shared, lock};
+use super::shared::{Shared, lock};
+use super::slots::GroupSlot;
 use crate::mvcc::watch::{CreateRequest, Hub, HubCounts, StreamId, WatchOut};
 use crate::mvcc::{KeyspaceView, ReadError};
 use std::collections::BTreeMap;

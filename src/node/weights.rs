@@ -34,20 +34,20 @@ impl Core {
         self.weights.weighed_ms = self.now_ms;
         let before = std::mem::take(&mut self.weights.writes);
         for (group, placement) in self.root.clone().catalogue.placements() {
-            let Some(entry) = self.groups.get(&group).filter(|entry| entry.leads()) else {
+            let seen = self.groups.peek(group, |it| (it.leads(), it.held_bytes, it.applied));
+            let Some((true, held_bytes, applied)) = seen else {
                 continue;
             };
-            let (size, agreed) = (entry.held_bytes / UNIT_BYTES, u64::from(placement.weight));
+            let (size, agreed) = (held_bytes / UNIT_BYTES, u64::from(placement.weight));
             let rate = match before.get(&group) {
-                Some((applied, rate)) => {
-                    let newest =
-                        entry.applied.0.saturating_sub(applied.0).saturating_mul(1_000) / passed_ms;
+                Some((then, rate)) => {
+                    let newest = applied.0.saturating_sub(then.0).saturating_mul(1_000) / passed_ms;
                     (rate * (PARTS - 1) + newest) / PARTS
                 }
                 // As the leader before it has found.
                 None => agreed.saturating_sub(size) * UNIT_WRITES_PER_SECOND,
             };
-            self.weights.writes.insert(group, (entry.applied, rate));
+            self.weights.writes.insert(group, (applied, rate));
             let weight = u16::try_from(size + (rate / UNIT_WRITES_PER_SECOND).min(WRITE_UNITS_MAX))
                 .unwrap_or(u16::MAX);
             if weight.abs_diff(placement.weight) > 1 + weight.min(placement.weight) / 2 {

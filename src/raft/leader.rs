@@ -6,7 +6,7 @@
 //! return a `Reign` and leave it to `replica` to step down.
 
 use super::common::Common;
-use super::progress::{Progress, Window};
+use super::progress::{Mode, Progress, Window};
 use super::read_index::{Read, ReadQueue};
 use super::{Dropped, Effect, Effects, Note, PeerState, PeerStatus, conf_change, quorum};
 use crate::types::{ConfChange, Entry, EntryKind, LogIndex, MessageBody, NodeId};
@@ -55,13 +55,12 @@ pub(super) enum Empty {
 }
 
 impl Leader {
-    /// Begins the leadership of the current term: its first entry is appended and sent.
-    pub fn new(common: &mut Common, fx: &mut Effects) -> Leader {
+    fn of(common: &Common, progress: impl Fn() -> Progress) -> Leader {
         let last = common.log.last();
         let me = common.id();
         let others = common.conf.members().into_iter().filter(|id| *id != me);
-        let mut leader = Leader {
-            peers: others.map(|id| (id, Progress::new(last, false))).collect(),
+        Leader {
+            peers: others.map(|id| (id, progress())).collect(),
             first: last.next(),
             // Anything up to here may be a change that somebody else proposed.
             pending_conf: last,
@@ -69,7 +68,12 @@ impl Leader {
             transfer: None,
             uncommitted: Window::default(),
             heartbeat_elapsed: 0,
-        };
+        }
+    }
+
+    /// Begins the leadership of the current term: its first entry is appended and sent.
+    pub fn new(common: &mut Common, fx: &mut Effects) -> Leader {
+        let mut leader = Leader::of(common, || Progress::new(common.log.last(), false));
         let (term, index) = (common.term(), leader.first);
         let entry = Entry { term, index, kind: EntryKind::Empty, data: Bytes::new() };
         leader.append(common, vec![entry], fx);
@@ -376,6 +380,24 @@ impl Leader {
             && common.commit() == common.log.last()
             && common.log.persisted() == common.log.last()
             && self.peers.iter().all(is_served)
+    }
+
+    /// Of one that is quiet towards all: see `Folded::reign`.
+    pub fn fold(&self) -> Option<(LogIndex, u64)> {
+        let is_plain =
+            |peer: &Progress| !peer.denies && !peer.has_forgotten && peer.reading.is_none();
+        self.peers.values().all(is_plain).then(|| (self.first, self.reads.newest()))
+    }
+
+    pub fn unfold(common: &Common, (first, newest_round): (LogIndex, u64)) -> Leader {
+        let last = common.log.last();
+        let caught_up = || Progress {
+            matched: last,
+            mode: Mode::Replicate,
+            sent_commit: last,
+            ..Progress::new(last, true)
+        };
+        Leader { first, reads: ReadQueue::after(newest_round), ..Leader::of(common, caught_up) }
     }
 
     pub fn status(&self, common: &Common) -> Vec<PeerStatus> {

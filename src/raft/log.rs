@@ -145,6 +145,10 @@ impl Log {
     pub fn last(&self) -> LogIndex {
         self.last
     }
+    /// The first index of each run of one term.
+    pub fn runs(&self) -> impl Iterator<Item = (LogIndex, Term)> {
+        self.runs.iter().copied()
+    }
     pub fn last_term(&self) -> Term {
         self.runs.back().map_or(self.start.1, |run| run.1)
     }

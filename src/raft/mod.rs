@@ -132,7 +132,7 @@ mod read_index;
 mod tests;
 
 pub use note::Note;
-pub use replica::Replica;
+pub use replica::{Folded, Replica};
 
 use crate::types::message::SnapshotMeta;
 use crate::types::{

@@ -44,6 +44,11 @@ pub struct ReadQueue {
 }
 
 impl ReadQueue {
+    /// An empty one whose rounds go on after `newest`: a late answer to an old one must not confirm them.
+    pub fn after(newest: u64) -> ReadQueue {
+        ReadQueue { newest, ..ReadQueue::default() }
+    }
+
     pub fn len(&self) -> usize {
         self.len
     }

@@ -15,7 +15,9 @@ use super::read_index::Read;
 use super::{
     Boot, Config, Dropped, Effect, Effects, Input, Note, ReadFor, Role, Status, conf_change,
 };
-use crate::types::{ConfChange, LogIndex, Message, MessageBody, NodeId, Term};
+use crate::types::{
+    ConfChange, ConfState, HardState, LogIndex, Message, MessageBody, NodeId, Term,
+};
 use bytes::Bytes;
 
 /// See the module's documentation.
@@ -33,6 +35,22 @@ enum State {
     PreCandidate(Candidate),
     Candidate(Candidate),
     Leader(Box<Leader>),
+}
+
+/// All that a quiet replica knows, save its `Config`. Its whole log is committed and applied, and if it leads,
+/// everybody has it.
+#[derive(Debug)]
+pub struct Folded {
+    hard: HardState,
+    start: (LogIndex, Term),
+    terms: Box<[(LogIndex, Term)]>,
+    voters: Box<[NodeId]>,
+    leader: NodeId,
+    election_timeout: u32,
+    /// For the timeouts after that one.
+    seed: u32,
+    /// Of a leader: its first entry, and the newest round of reads.
+    reign: (LogIndex, u64),
 }
 
 impl State {
@@ -768,6 +786,55 @@ impl Replica {
             State::Leader(leader) => leader.is_quiet(common, is_present),
             State::Follower(follower) => !common.leader.is_none() && follower.forwarded.len() == 0,
             State::PreCandidate(_) | State::Candidate(_) => false,
+        }
+    }
+
+    /// `None` while there is more to know. No tick may come before the next `Input::Wake`.
+    pub fn fold(&self) -> Option<Folded> {
+        let common = &self.common;
+        let is_plain = self.is_quiet(|_| true)
+            && common.log.persisted() == common.log.last()
+            && common.conf.has_only_voters()
+            && !common.campaign_wanted
+            && !common.is_older_copy;
+        let reign = match &self.state {
+            _ if !is_plain => return None,
+            State::Leader(leader) => leader.fold()?,
+            _ => Default::default(),
+        };
+        Some(Folded {
+            hard: self.hard_state(),
+            start: common.log.start(),
+            terms: common.log.runs().collect(),
+            voters: common.conf.voters.as_slice().into(),
+            leader: common.leader,
+            election_timeout: common.election_timeout,
+            seed: common.config.seed as u32,
+            reign,
+        })
+    }
+
+    pub fn unfold(config: Config, folded: &Folded) -> Replica {
+        let &Folded { hard, start, leader, election_timeout, seed, reign, .. } = folded;
+        let (conf, terms) = (ConfState::of_voters(folded.voters.to_vec()), folded.terms.to_vec());
+        let (applied, last) = (hard.commit, hard.commit);
+        let boot = Boot { hard, conf, applied, start, last, terms, tail: Vec::new() };
+        // Each term has timeouts of its own, however often it is folded.
+        let mut common =
+            Common::new(Config { seed: hard.term.0 << 32 | u64::from(seed), ..config }, boot);
+        (common.leader, common.election_timeout) = (leader, election_timeout);
+        let state = match leader == common.id() {
+            true => State::Leader(Box::new(Leader::unfold(&common, reign))),
+            false => State::Follower(Follower::default()),
+        };
+        Replica { told: (leader, state.role(), hard.term), common, state }
+    }
+
+    pub fn hard_state(&self) -> HardState {
+        HardState {
+            term: self.common.term(),
+            vote: self.common.vote(),
+            commit: self.common.commit(),
         }
     }
 }

@@ -364,6 +364,8 @@ async fn speak(
             return StreamError::Ended("no bulk to send");
         }
         if now >= next_ping {
+            // What a burst has made it grow to goes back.
+            buf = BytesMut::from(&buf[..]);
             put_peer_frame(&PeerFrame::Ping(now.0), &mut buf);
             next_ping = now + PING_EVERY;
         }

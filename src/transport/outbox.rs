@@ -113,6 +113,8 @@ impl Outbox {
                 queue.normal_bytes -= item.cost();
                 item
             } else {
+                queue.urgent.shrink_to(limits::QUEUE_ROOM_KEPT);
+                queue.normal.shrink_to(limits::QUEUE_ROOM_KEPT);
                 return;
             };
             bytes += item.cost();
@@ -188,5 +190,6 @@ pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
     if let Some(start) = open {
         end_frame(out, start);
     }
+    items.shrink_to(limits::QUEUE_ROOM_KEPT);
     too_large
 }

@@ -59,6 +59,9 @@ impl FrameReader {
                 let small = payload.len() <= COPY_BYTES_MAX;
                 return Ok(if small { Bytes::copy_from_slice(&payload) } else { payload });
             }
+            if self.buf.is_empty() && self.buf.capacity() > 4 * READ_BYTES_MIN {
+                self.buf = BytesMut::new();
+            }
             let missing = frame_bytes_missing(&self.buf);
             self.buf.reserve(missing.clamp(READ_BYTES_MIN, READ_BYTES_MAX));
             let deadline = clock.now() + silence;

@@ -58,6 +58,10 @@ impl ConfState {
         voters.dedup();
         ConfState { voters, ..ConfState::default() }
     }
+    /// Whether it is `of_voters`.
+    pub fn has_only_voters(&self) -> bool {
+        !self.is_joint() && self.learners.is_empty()
+    }
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }

@@ -73,6 +73,8 @@ pub const TRIM_KEEP_BYTES: u64 = 64 << 20;
 pub const PEER_QUEUE_BYTES_MAX: usize = 32 << 20;
 /// Messages waiting for one peer, small ones included.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 16_384;
+/// An empty queue keeps room for so many; what a burst has needed beyond is given back.
+pub const QUEUE_ROOM_KEPT: usize = 512;
 /// Bytes of snapshot chunks and other bulk waiting for one peer.
 pub const PEER_BULK_BYTES_MAX: usize = 8 << 20;
 /// Bytes written to a peer at once: large enough to be cheap, small enough that a heartbeat

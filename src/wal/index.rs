@@ -307,6 +307,10 @@ impl GroupIndex {
         }
         self.start = (index, term);
         self.settle_terms();
+        if self.slots.is_empty() {
+            // That of a group at rest.
+            (self.slots, self.terms) = Default::default();
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@ set -uo pipefail
 cd "$(dirname "$0")"
 . ./lib.sh
 export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=$ENDPOINTS ETCDCTL_DIAL_TIMEOUT=5s ETCDCTL_COMMAND_TIMEOUT=15s
+[ -z "${CA:-}" ] || export ETCDCTL_CACERT=$CA
 export LC_ALL=C
 IFS=, read -r -a endpoints <<<"$ENDPOINTS"
 first=${endpoints[0]} last=${endpoints[-1]}

@@ -10,7 +10,8 @@
 #   stop_cluster FOLDER
 #
 # With KEYSPACE=NAME clients meet that keyspace, each member's at a port of its own, and know nothing of it. With
-# DOMAIN=D besides they dial NAME.D instead, which must be 127.0.0.1; with COPIES=N it is on so many members.
+# DOMAIN=D besides they dial NAME.D instead, which must be 127.0.0.1; with COPIES=N it is on so many members. With TLS=1
+# as well they dial that name with TLS, and trust the authority in the file that CA names.
 #
 # SERVER is the binary; it must be set. Any server with etcd's flags will do.
 
@@ -43,7 +44,8 @@ _spawn() { # FOLDER N CLIENT_PORT PEER_PORT ARGS...
   rm -f "$folder/m$n.stop"
   echo "$client" >"$folder/m$n.port"
   _member_loop "$folder" "$n" \
-    --listen-client-urls "http://127.0.0.1:$client" --advertise-client-urls "http://127.0.0.1:$client" \
+    --listen-client-urls "http://127.0.0.1:$client${TLS:+,https://127.0.0.1:$client}" \
+    --advertise-client-urls "http://127.0.0.1:$client" \
     --listen-peer-urls "http://127.0.0.1:$peer" --initial-advertise-peer-urls "http://127.0.0.1:$peer" \
     "$@" &
   echo $! >"$folder/m$n.loop"
@@ -60,10 +62,19 @@ wait_healthy() { # SECONDS PORT...: /health of every port says true
   done
 }
 
+_certify() { # FOLDER: an authority, and its certificate for every name below DOMAIN
+  local new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1)
+  export CA=$1/ca.crt
+  "${new[@]}" -subj /CN=authority -addext keyUsage=keyCertSign -keyout "$1/ca.key" -out "$CA"
+  "${new[@]}" -subj /CN=member -addext "subjectAltName=DNS:*.$DOMAIN" -addext basicConstraints=CA:FALSE \
+    -CA "$CA" -CAkey "$1/ca.key" -keyout "$1/member.key" -out "$1/member.crt"
+}
+
 start_cluster() { # FOLDER COUNT FLAGS...
   local folder=$1 count=$2 n cluster="" ports own
   shift 2
   mkdir -p "$folder"
+  [ -z "${TLS:-}" ] || _certify "$folder"
   read -r -a ports <<<"$(free_ports $((3 * count)))"
   for ((n = 0; n < count; n++)); do
     cluster+="${cluster:+,}m$n=http://127.0.0.1:${ports[2 * n + 1]}"
@@ -76,6 +87,7 @@ start_cluster() { # FOLDER COUNT FLAGS...
     own=()
     [ -z "${KEYSPACE:-}" ] || own=(--listen-keyspace-urls "$KEYSPACE=http://127.0.0.1:${ports[2 * count + n]}")
     [ -z "${DOMAIN:-}" ] || own=(--keyspace-domain "$DOMAIN")
+    [ -z "${TLS:-}" ] || own+=(--cert-file "$folder/member.crt" --key-file "$folder/member.key")
     _spawn "$folder" "$n" "${ports[2 * n]}" "${ports[2 * n + 1]}" "${own[@]}" \
       --initial-cluster "$cluster" --initial-cluster-token "clients-$$" --initial-cluster-state new "$@"
   done

@@ -9,6 +9,8 @@ const assert = require('assert');
 const { Etcd3, EtcdLockFailedError, EtcdPermissionDeniedError, EtcdAuthenticationFailedError } = require('etcd3');
 
 const hosts = process.env.ENDPOINTS.split(',');
+const secure = process.env.CA && { credentials: { rootCertificate: fs.readFileSync(process.env.CA) } };
+const connect = (options) => new Etcd3({ ...options, ...secure });
 const dir = process.env.MEMBERS_DIR;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 let failed = 0;
@@ -63,8 +65,8 @@ async function killMember(n) {
 }
 
 async function main() {
-  const c = new Etcd3({ hosts });
-  const other = new Etcd3({ hosts: hosts[hosts.length - 1] });
+  const c = connect({ hosts });
+  const other = connect({ hosts: hosts[hosts.length - 1] });
 
   await step('kv: put, get, ranges, counts, delete, touch', async () => {
     assert.strictEqual(await c.get('/none'), null);
@@ -247,7 +249,7 @@ async function main() {
     assert.deepStrictEqual((await c.user('u').roles()).map((r) => r.name), ['r']);
     assert.strictEqual((await role.permissions())[0].permission, 'Readwrite');
     await c.auth.authEnable();
-    const as = (username, password) => new Etcd3({ hosts, auth: { username, password } });
+    const as = (username, password) => connect({ hosts, auth: { username, password } });
     const admin = as('root', 'r');
     try {
       await assert.rejects(other.get('/a').exec(), /user name is empty/);

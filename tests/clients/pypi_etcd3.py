@@ -8,12 +8,12 @@ import etcd3
 import grpc
 from etcd3 import etcdrpc
 
-from steps import ENDPOINTS, eq, finish, kill_member, patiently, step, until
+from steps import CA, ENDPOINTS, eq, finish, kill_member, patiently, step, until
 
 
 def connect(n=0, **options):
     host, port = ENDPOINTS[n % len(ENDPOINTS)]
-    made = etcd3.client(host=host, port=port, timeout=10, **options)
+    made = etcd3.client(host=host, port=port, timeout=10, ca_cert=CA, **options)
     # The library sends its token as metadata and as call credentials; today's grpcio refuses
     # the latter on a channel without TLS.
     made.call_credentials = made.watcher._credentials = None

@@ -11,12 +11,12 @@ import requests
 from etcd3gw import exceptions
 from etcd3gw.client import Etcd3Client
 
-from steps import ENDPOINTS, eq, finish, kill_member, patiently, step, until
+from steps import CA, ENDPOINTS, eq, finish, kill_member, patiently, step, until
 
 
 def client(n=0, **options):
     host, port = ENDPOINTS[n % len(ENDPOINTS)]
-    return Etcd3Client(host=host, port=port, timeout=15, **options)
+    return Etcd3Client(host=host, port=port, timeout=15, protocol="https" if CA else "http", ca_cert=CA, **options)
 
 
 def b64(text):

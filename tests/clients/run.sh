@@ -9,6 +9,7 @@
 #
 #   SERVER=/usr/bin/etcd    another server than target/release/quorate (which is built if missing)
 #   KEYSPACE=NAME          in a keyspace that is not the default one; who changes members is passed over
+#   DOMAIN=D, TLS=1        that keyspace by host name, by SNI (not aetcd, which has no TLS): see lib.sh
 #   LOGS=DIR                where output and members' logs go (default tests/clients/.work/logs)
 set -euo pipefail
 cd "$(dirname "$0")"

@@ -12,6 +12,7 @@ import time
 import traceback
 import urllib.request
 
+CA = os.environ.get("CA")
 ENDPOINTS = [
     (host, int(port))
     for host, port in (e.rsplit(":", 1) for e in os.environ["ENDPOINTS"].split(","))

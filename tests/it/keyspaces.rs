@@ -482,3 +482,46 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
     assert_eq!(ok(member, &["keyspace", "delete", "half"]), "Keyspace half is gone\n");
 }
+
+#[test]
+fn a_keyspace_that_has_left_the_memory_comes_back_as_it_was() {
+    let cluster = Cluster::start("folded", 1, &[]);
+    let member = &cluster.members[0];
+    let within = |name: &str, args: &[&str]| ctl(member, &[&["--keyspace", name], args].concat());
+    for name in ["plain", "guarded", "suspended", "limited", "deleted", "saved"] {
+        ok(member, &["keyspace", "create", name]);
+        ok(member, &["--keyspace", name, "put", "k", name]);
+    }
+    for args in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
+        assert_eq!(within("guarded", args).code, 0);
+    }
+    let (listed, limit) =
+        (row(member, "plain")[..4].to_vec(), Instant::now() + Duration::from_secs(90));
+    let is_folded = || {
+        http_get(&member.client(), "/metrics")
+            .expect("a page")
+            .1
+            .contains("\nquorate_keyspaces_unfolded 1\n")
+    };
+    while !is_folded() {
+        assert!(Instant::now() < limit, "they stay in memory");
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    ok(member, &["keyspace", "suspend", "suspended"]);
+    ok(member, &["keyspace", "limit", "limited", "--keys=1"]);
+    ok(member, &["keyspace", "delete", "deleted", "--now"]);
+    assert_eq!(row(member, "plain")[..4], listed);
+    let log = std::fs::read_to_string(&member.log).expect("a log");
+    assert!(log.contains(r#""keyspace":"plain""#), "its election is told by its name");
+    assert!(is_folded(), "none of that needs their data");
+
+    let get = ["get", "k", "--consistency=s", "--print-value-only"];
+    assert_eq!(within("plain", &get).stdout, "plain\n");
+    within("guarded", &get).fails("user name is empty");
+    within("suspended", &get).fails("keyspace is suspended");
+    within("deleted", &get).fails("keyspace not found");
+    within("limited", &["put", "another", "v"]).fails("keys");
+    ok(member, &["snapshot", "save", &cluster.dir.path().join("all.db").display().to_string()]);
+    let all = restored(cluster.dir.path(), "all");
+    assert_eq!(ok(&all, &[&["--keyspace=saved"][..], &get].concat()), "saved\n");
+}

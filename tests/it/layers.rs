@@ -246,6 +246,7 @@ const WIRE: &[Ban] = &[
 
 /// Files that are the edge itself: what they may name is why they exist.
 const EDGES: &[(&str, &[&str])] = &[
+    ("io/memory.rs", &["Instant"]),
     ("io/os_disk.rs", &["std::fs"]),
     ("io/parked.rs", &["Instant", "std::thread"]),
     (

@@ -12,6 +12,7 @@ use crate::codec::load::decode_piece;
 use crate::io::Mono;
 use crate::node::NodeHandle;
 use crate::node::membership::keyspace_id;
+use crate::node::slots::Figures;
 use crate::types::keyspace::Limit;
 use crate::types::placement::PlaceCommand;
 use crate::types::reply::RootReply;
@@ -38,8 +39,12 @@ impl KeyspacesService {
         found.filter(|group| *group != GroupId::ROOT).ok_or(ApiError::KeyspaceNotFound)
     }
 
-    fn within(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
-        self.node.of_group(group).filter(NodeHandle::has_state).ok_or(ApiError::KeyspaceElsewhere)
+    async fn within(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
+        self.node
+            .unfold(group)
+            .await
+            .filter(NodeHandle::has_state)
+            .ok_or(ApiError::KeyspaceElsewhere)
     }
 
     fn phase(&self, group: GroupId) -> Phase {
@@ -66,15 +71,9 @@ impl KeyspacesService {
             cluster_id: keyspace_id(self.node.cluster_id(), group).0,
             ..pb::Keyspace::default()
         };
-        let Ok(within) = self.within(group) else { return Ok(agreed) };
-        let view = within.view();
-        Ok(pb::Keyspace {
-            bytes: view.bytes(),
-            keys: view.live_keys(),
-            revision: view.revision(),
-            leader: within.status().leader.0,
-            ..agreed
-        })
+        let here = self.node.figures(group).filter(|here| here.applied.0 > 0);
+        let Figures { bytes, keys, revision, leader, .. } = here.unwrap_or_default();
+        Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..agreed })
     }
 }
 
@@ -202,7 +201,7 @@ impl Keyspaces for KeyspacesService {
         if let Some((mut home, request)) = self.at_home(group, &request, request.get_ref()) {
             return Ok(Response::new(Box::pin(home.export(request).await?.into_inner())));
         }
-        let within = self.within(group)?;
+        let within = self.within(group).await?;
         if self.phase(within.group()) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
         }
@@ -219,7 +218,7 @@ impl Keyspaces for KeyspacesService {
             return Ok(Response::new(home.load(request).await?.into_inner()));
         }
         let pb::KeyspaceLoadRequest { cluster_id, piece, .. } = request.into_inner();
-        let within = self.within(group)?;
+        let within = self.within(group).await?;
         if within.cluster_id().0 != cluster_id {
             return Err(ApiError::KeyspaceNotFound.into());
         }

@@ -12,7 +12,6 @@ use crate::types::reply::RootReply;
 use crate::types::{ApiError, GroupId, Member, RootCommand};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 
 impl KeyspacesService {
     pub(super) async fn place(&self, command: PlaceCommand) -> Result<RootReply, ApiError> {
@@ -29,7 +28,7 @@ impl KeyspacesService {
         group: GroupId,
         asked: &Request<T>,
         message: &M,
-    ) -> Option<(KeyspacesClient<Channel>, Request<M>)> {
+    ) -> Option<(KeyspacesClient<relay::Way>, Request<M>)> {
         let mut headers = asked.metadata().clone().into_headers();
         let home = self.node.home_of(group).filter(|_| !relay::is_told(&headers))?;
         headers.remove("grpc-encoding");

@@ -140,6 +140,10 @@ fn who_needs_everything_once_leaves_the_cache_to_others() {
     walk(tree.view().cursor_once());
     assert_eq!(reads(7), 0, "it was pushed out");
     walk(tree.view().cursor());
+    let mut finder = tree.view().finder();
+    (0..50_000).for_each(|n| drop(finder.get(&number(n)).unwrap()));
+    assert!(store.sizes().cache_bytes < 1 << 18, "others keep a little: {:?}", store.sizes());
+    (0..50_000).step_by(100).for_each(|n| _ = reads(n));
     assert!(reads(7) > 0, "the cache is larger than this test thinks");
 }
 

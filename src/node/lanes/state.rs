@@ -27,6 +27,8 @@ pub enum StateJob {
         group: GroupId,
         to: NodeId,
     },
+    /// A reader waits for a folded keyspace.
+    Unfold(GroupId),
     /// The checkpoint is durable.
     Saved(Box<CheckpointDone>),
     /// Give the file's free space back, and tell the core.
@@ -38,11 +40,12 @@ pub enum StateJob {
 }
 
 impl StateJob {
-    /// Whose state it changes.
+    /// Whose state it changes, or waits for as if it did.
     fn changes(&self) -> Option<GroupId> {
         match self {
             StateJob::Apply(job) => Some(job.group),
             StateJob::Install(ready) => Some(ready.group),
+            StateJob::Unfold(group) => Some(*group),
             _ => None,
         }
     }
@@ -147,7 +150,7 @@ impl StateLane {
 
     pub fn add(&mut self, job: StateJob) {
         match job {
-            StateJob::Apply(_) | StateJob::Install(_) => self.changes.push_back(job),
+            _ if job.changes().is_some() => self.changes.push_back(job),
             job => self.others.push_back(job),
         }
     }
@@ -218,7 +221,7 @@ impl StateLane {
         self.newest = None;
         match self.next(now_ms) {
             None => return Ok(effects),
-            Some(StateStep::Job(StateJob::Apply(_) | StateJob::Install(_))) => {
+            Some(StateStep::Job(job)) if job.changes().is_some() => {
                 // Compactions wait for memory, which other threads use: nothing can be said of them here.
                 let is_its_turn = self.changes_first > 0 || self.is_stopping;
                 let waits = !is_its_turn && self.applier.has_defragment_step();
@@ -244,6 +247,7 @@ impl StateLane {
                 self.defragment(now_ms, &mut effects)?;
             }
             Some(StateStep::Idle) => {
+                self.changes.shrink_to_fit();
                 self.applier.request_checkpoint();
                 // After a start no checkpoint may be needed, whose end looks at this otherwise.
                 self.applier.defragment_if_worth_it();
@@ -251,6 +255,10 @@ impl StateLane {
                 self.tell_pressure(&mut effects);
             }
         }
+        // First: whoever has asked for a keyspace finds it when that is answered, and its watchers miss nothing.
+        let begun = self.applier.take_begun().into_iter();
+        effects
+            .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));
         self.busy_ms = now_ms;
         Ok(effects)
     }
@@ -308,6 +316,7 @@ impl StateLane {
                 }
                 None => effects.push(Effect::Core(Action::SnapshotFailed { group, to })),
             },
+            StateJob::Unfold(group) => self.applier.unfold(group)?,
             StateJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
                 self.saved_ms = Some(now_ms);
@@ -339,8 +348,6 @@ impl StateLane {
 
     fn publish(&mut self, batch: AppliedBatch, effects: &mut Vec<Effect>) {
         self.told = batch.pressure;
-        // Whoever has asked for a keyspace finds it when that is answered.
-        self.applier.take_begun().into_iter().for_each(|group| self.show(group, effects));
         effects.push(Effect::Publish(Box::new(batch)));
     }
 

@@ -43,6 +43,7 @@ pub struct Metrics {
     /// Ticks of a leader that came so late that followers may have begun to doubt it.
     pub late_heartbeats: AtomicU64,
     pub awake_groups: AtomicU64,
+    pub folds: AtomicU64,
     pub slow_read_indexes: AtomicU64,
     pub read_indexes_failed: AtomicU64,
     pub leases_renewed: AtomicU64,
@@ -143,6 +144,7 @@ impl Default for Metrics {
             slow_applies: AtomicU64::new(0),
             late_heartbeats: AtomicU64::new(0),
             awake_groups: AtomicU64::new(0),
+            folds: AtomicU64::new(0),
             slow_read_indexes: AtomicU64::new(0),
             read_indexes_failed: AtomicU64::new(0),
             leases_renewed: AtomicU64::new(0),

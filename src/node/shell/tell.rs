@@ -17,10 +17,13 @@ impl Ways {
             Told::News(news) => telling.news(&news),
             Told::Compacts(group, progress) => {
                 let (revision, took_ms) = (progress.revision, progress.took_ms);
-                tracing::info!(group = group.0, revision, took_ms, "{progress}");
+                tracing::info!(keyspace = telling.keyspace(group), revision, took_ms, "{progress}");
             }
             Told::Room(group) => {
-                tracing::info!(group = group.0, "there is room again: disarming the alarm NOSPACE");
+                tracing::info!(
+                    keyspace = telling.keyspace(group),
+                    "there is room again: disarming the alarm NOSPACE"
+                );
             }
             Told::Offered { group, to, meta } => {
                 metrics.snapshot_send_begun(group, to, self.shared.io.clock.now());
@@ -56,7 +59,7 @@ impl Ways {
             InstallStep::Begin { group, .. } => {
                 // It comes from whoever led when it was offered; a leader that has changed since
                 // then only mislabels a figure.
-                let from = self.shared.slot(*group).map(|slot| slot.leader());
+                let from = self.shared.figures(*group).map(|figures| figures.leader);
                 metrics.snapshot_receive_begun(*group, from.unwrap_or_default(), now);
             }
             InstallStep::Abort { group } | InstallStep::Finish { group } => {

@@ -107,3 +107,28 @@ fn a_follower_does_not_sleep_on_under_one_who_has_handed_over() {
         cluster.member(sleeper).core.soft(SOME).unwrap().leader.is_none()
     });
 }
+
+#[test]
+fn their_logs_are_kept_for_a_member_that_is_away_and_go_when_it_has_them() {
+    let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.trim.keep_entries = 1_000);
+    cluster.run(6_000);
+    let (id, away) = (cluster.leader(SOME).unwrap(), follower(&cluster));
+    let kept = |cluster: &Cluster| {
+        let replica = cluster.member(id).core.host.replica(SOME).unwrap();
+        replica.last().0 - replica.log_start().0.0
+    };
+    cluster.crash(away);
+    cluster.run(4_000);
+    (0..20).for_each(|_| drop(cluster.write(id, SOME, "a", "1").unwrap()));
+    for _ in 0..20 {
+        cluster.run(1_000);
+        let member = cluster.nodes.get_mut(&id).unwrap().member.as_mut().unwrap();
+        member.state.applier.request_checkpoint();
+        member.state.applier.fold(cluster.now_ms, |_| true);
+    }
+    assert!(cluster.member(id).state.applier.is_folded(SOME) && kept(&cluster) >= 20);
+    cluster.start(away).unwrap();
+    cluster.run(10_000);
+    assert_eq!(cluster.member(id).core.groups.unfolded().count(), 1, "group 1");
+    assert_eq!((kept(&cluster), cluster.value(away, SOME, "a").unwrap()), (0, "1".into()));
+}

@@ -317,11 +317,11 @@ async fn maintenance(mut c: Client, count: usize) -> Outcome {
 
 /// A watch that its program resumes: at another member, at the last revision + 1.
 async fn resumption(endpoints: Vec<String>, folder: String) -> Outcome {
-    let mut writer = Client::connect(&endpoints, None).await.told()?;
+    let mut writer = Client::connect(&endpoints, Some(options())).await.told()?;
     let last = endpoints.len() - 1;
     let mut seen: Vec<String> = Vec::new();
     let mut at = put(&mut writer, "/resume", "0").await?;
-    let mut member = Client::connect([&endpoints[last]], None).await.told()?;
+    let mut member = Client::connect([&endpoints[last]], Some(options())).await.told()?;
     let from = |at: i64| Some(WatchOptions::new().with_start_revision(at + 1));
     let mut stream = member.watch("/resume", from(at)).await.told()?;
     for i in 1..=5 {
@@ -349,7 +349,7 @@ async fn resumption(endpoints: Vec<String>, folder: String) -> Outcome {
     eq!(next(&mut stream).await.is_err(), true);
     let limit = Instant::now() + Duration::from_secs(20);
     let mut stream = loop {
-        let mut anew = Client::connect([&endpoints[0]], None).await.told()?;
+        let mut anew = Client::connect([&endpoints[0]], Some(options())).await.told()?;
         match anew.watch("/resume", from(at)).await {
             Ok(stream) => break stream,
             Err(error) => eq!((Instant::now() < limit, error.to_string()), (true, error.to_string())),
@@ -378,7 +378,7 @@ async fn auth(mut c: Client, endpoints: Vec<String>) -> Outcome {
     refused(c.role_add("r").await, "etcdserver: role name already exists")?;
     c.auth_enable().await.told()?;
     let login = |name: &str, password: &str| {
-        let options = ConnectOptions::new().with_user(name, password);
+        let options = options().with_user(name, password);
         let endpoints = endpoints.clone();
         async move { Client::connect(&endpoints, Some(options)).await }
     };
@@ -427,8 +427,8 @@ async fn main() {
     let folder = std::env::var("MEMBERS_DIR").expect("run.sh sets MEMBERS_DIR");
     let count = endpoints.len();
     let mut steps = Steps { endpoints, folder, failed: 0 };
-    let c = Client::connect(&steps.endpoints, None).await.expect("members answer");
-    let other = Client::connect([&steps.endpoints[count - 1]], None).await.expect("members answer");
+    let c = Client::connect(&steps.endpoints, Some(options())).await.expect("members answer");
+    let other = Client::connect([&steps.endpoints[count - 1]], Some(options())).await.expect("members answer");
     steps.run("kv: put, get, ranges, a past revision, delete", kv(c.clone(), other.clone())).await;
     steps.run("txn: compares of every target, both branches, nested", txn(c.clone())).await;
     steps.run("watch: two on a stream, progress, one txn one answer, compacted", watch(c.clone(), other.clone())).await;
@@ -439,7 +439,14 @@ async fn main() {
     let (endpoints, folder) = (steps.endpoints.clone(), steps.folder.clone());
     steps.run("resumption: at another member at the last revision + 1", resumption(endpoints, folder)).await;
     let endpoints = steps.endpoints.clone();
-    let c = Client::connect(&endpoints, None).await.expect("members answer");
+    let c = Client::connect(&endpoints, Some(options())).await.expect("members answer");
     steps.run("auth: users, roles, tokens, permissions by range, a lock under them", auth(c, endpoints)).await;
     std::process::exit(if steps.failed > 0 { 1 } else { 0 });
+}
+
+/// With TLS where lib.sh names an authority.
+fn options() -> ConnectOptions {
+    let Ok(path) = std::env::var("CA") else { return ConnectOptions::new() };
+    let authority = Certificate::from_pem(std::fs::read(path).expect("lib.sh has written it"));
+    ConnectOptions::new().with_tls(TlsOptions::new().ca_certificate(authority))
 }
