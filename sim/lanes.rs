@@ -279,7 +279,7 @@ impl World {
                 self.report.coverage.reached("snapshot-installed");
                 self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
             }
-            Told::Saved => self.report.coverage.reached("checkpoint-finished"),
+            Told::Saved(_) => self.report.coverage.reached("checkpoint-finished"),
             Told::Defragmented { done, .. } => {
                 self.report.coverage.reached("defragmented");
                 self.note(|| format!("{m} is defragmented: {done:?}"));

@@ -268,8 +268,9 @@ pub fn version() -> String {
 }
 
 pub fn help() -> String {
-    let mut out =
-        String::from("Usage: quorate [flags]\n\nEvery flag may also be set as ETCD_FLAG_NAME.\n");
+    let mut out = String::from(
+        "Usage: quorate [flags]\n       quorate ctl --help    ask a cluster\n       quorate utl --help    work on files\n\nEvery flag may also be set as ETCD_FLAG_NAME.\n",
+    );
     for (heading, flags) in GROUPS {
         write!(out, "\n{heading}:\n").expect("a String takes all");
         for flag in *flags {

@@ -34,8 +34,22 @@ fn all() -> [Command; 3] {
     [server(), ctl::command(), utl::command()]
 }
 
-pub fn completion(mut command: Command, shell: Shell) -> String {
+/// For the name under which the tool was started.
+pub fn completion_as_called(tool: Command, shell: Shell) -> String {
+    let called = std::env::args_os().next().unwrap_or_default();
+    match Path::new(&called).file_name().and_then(|name| name.to_str()) {
+        Some("quorate") => completion(server(), shell),
+        Some("etcdctl") => completion(tool.name("etcdctl"), shell),
+        Some("etcdutl") => completion(tool.name("etcdutl"), shell),
+        _ => completion(tool, shell),
+    }
+}
+
+fn completion(mut command: Command, shell: Shell) -> String {
     let name = command.get_name().to_string();
+    if name == "quorate" {
+        command = command.subcommands([ctl::command().name("ctl"), utl::command().name("utl")]);
+    }
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, name, &mut script);
     String::from_utf8(script).expect("a script is text")
@@ -46,12 +60,8 @@ pub fn write(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     for command in all() {
         let name = command.get_name().to_string();
-        // The server has its tools as commands.
-        let tools = [ctl::command().name("ctl"), utl::command().name("utl")];
-        let whole =
-            if name == "quorate" { command.clone().subcommands(tools) } else { command.clone() };
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-            let script = completion(whole.clone(), shell);
+            let script = completion(command.clone(), shell);
             std::fs::write(dir.join(format!("{name}.{shell}")), script)?;
         }
         clap_mangen::generate_to(command, dir)?;

@@ -230,8 +230,8 @@ fn copy(from: &Path, to: &Path, instead: &BTreeMap<PathBuf, String>) -> std::io:
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
-        // The copy lies below `.cargo/config.toml` as it is.
-        if name == "target" || name.to_string_lossy().starts_with('.') {
+        // The copy lies below `.cargo/config.toml` as it is. Links are for packages, and lead nowhere here.
+        if name == "target" || path.is_symlink() || name.to_string_lossy().starts_with('.') {
             continue;
         }
         if entry.file_type()?.is_dir() {

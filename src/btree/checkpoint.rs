@@ -105,6 +105,7 @@ pub enum Step {
 /// A checkpoint that is durable; for `Tree::adopt`.
 #[derive(Clone, Debug)]
 pub struct CheckpointDone {
+    pub written_bytes: u64,
     checkpoint: u64,
 }
 
@@ -226,7 +227,11 @@ impl CheckpointJob {
             if let Phase::Over = self.phase {
                 self.finished = true;
                 store.busy.store(false, Ordering::Release);
-                return Ok(Step::Done(CheckpointDone { checkpoint: self.checkpoint }));
+                let written_bytes = self.writer.bytes + PAGE_BYTES as u64;
+                return Ok(Step::Done(CheckpointDone {
+                    written_bytes,
+                    checkpoint: self.checkpoint,
+                }));
             }
             if pause || self.writer.writes != writes {
                 break;

@@ -10,7 +10,7 @@
 //! `origin` only so that it need not keep replies nobody here asked for).
 
 use super::change::{RootChange, decode_context};
-use super::checkpoint::{CheckpointPolicy, Running};
+use super::checkpoint::{Causes, CheckpointPolicy, Running};
 use super::defragment::Defragmentation;
 use super::meta::GroupMeta;
 use super::root::{ROOT_TREE, RootState};
@@ -156,7 +156,7 @@ pub struct Applier {
     /// Steps of background compaction: they change trees without an entry.
     pub(super) unsaved_removals: u64,
     /// What compactions and defragmentations have made dirty since a checkpoint last began.
-    pub(super) upkeep_bytes: u64,
+    pub(super) dirtied: Causes,
     pub(super) defragmentation: Option<Defragmentation>,
     /// Length of the file when it was last defragmented.
     pub(super) packed_bytes: u64,
@@ -209,7 +209,7 @@ impl Applier {
             unsaved_bytes: 0,
             unsaved_entries: 0,
             unsaved_removals: 0,
-            upkeep_bytes: 0,
+            dirtied: Causes::default(),
             defragmentation: None,
             packed_bytes: 0,
             free_bytes: u64::MAX,
@@ -369,7 +369,7 @@ impl Applier {
         if !more {
             self.compacting.remove(&group);
         }
-        self.count_upkeep(removals, dirty);
+        self.count_upkeep(removals, dirty, |by| &mut by.compaction);
         Ok((more, answered))
     }
 
@@ -386,10 +386,15 @@ impl Applier {
     /// After a step of it, before which so much was `dirty`. It is saved often: its pages are changed once
     /// each, so that costs nothing, and what they leave free takes the next ones. All at once would
     /// make the file longer by as much.
-    pub(super) fn count_upkeep(&mut self, removals: u64, dirty: u64) {
+    pub(super) fn count_upkeep(
+        &mut self,
+        removals: u64,
+        dirty: u64,
+        cause: fn(&mut Causes) -> &mut u64,
+    ) {
         self.unsaved_removals += removals;
         self.store.settle();
-        self.upkeep_bytes += self.store.sizes().dirty_bytes.saturating_sub(dirty);
+        *cause(&mut self.dirtied) += self.store.sizes().dirty_bytes.saturating_sub(dirty);
         self.wanted |= self.is_upkeep_ahead();
     }
     pub(super) fn is_compaction_awaited(&self) -> bool {
@@ -399,7 +404,7 @@ impl Applier {
             .any(|state| !state.deferred.is_empty())
     }
     pub(super) fn is_upkeep_ahead(&self) -> bool {
-        self.upkeep_bytes >= (self.cache_bytes_max / 8).max(1)
+        self.dirtied.upkeep() >= (self.cache_bytes_max / 8).max(1)
     }
 
     /// Groups whose background compaction has work. While a checkpoint cannot keep up, none has.

@@ -45,6 +45,28 @@ impl Default for CheckpointPolicy {
 /// So little that it does not matter how often it is written.
 const CHEAP_BYTES: u64 = 1 << 20;
 
+/// Bytes of the store, by what has changed their pages.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Causes {
+    pub requests: u64,
+    pub compaction: u64,
+    pub defragmentation: u64,
+}
+
+impl Causes {
+    pub(super) fn upkeep(&self) -> u64 {
+        self.compaction + self.defragmentation
+    }
+
+    /// `bytes` in the same proportions.
+    fn share(&self, bytes: u64) -> Causes {
+        let all = u128::from(self.requests + self.upkeep()).max(1);
+        let part = |of| (u128::from(bytes) * u128::from(of) / all) as u64;
+        let (compaction, defragmentation) = (part(self.compaction), part(self.defragmentation));
+        Causes { requests: bytes - compaction - defragmentation, compaction, defragmentation }
+    }
+}
+
 /// A checkpoint under way.
 #[derive(Debug)]
 pub(super) struct Running {
@@ -52,6 +74,7 @@ pub(super) struct Running {
     bytes: u64,
     entries: u64,
     removals: u64,
+    dirty: Causes,
     /// How many of the owed snapshots it covers.
     owed: usize,
     /// `Unused::left` when it began.
@@ -66,6 +89,7 @@ pub struct CheckpointOutcome {
     pub held: Vec<(GroupId, LogIndex)>,
     /// Installed snapshots that are durable now: `Action::SnapshotDurable` each, before `held`.
     pub durable: Vec<(GroupId, SnapshotMeta)>,
+    pub written: Causes,
 }
 
 /// Group 1's part of `CheckpointOutcome::held`.
@@ -173,7 +197,10 @@ impl Applier {
         let left = std::mem::take(&mut self.unused.left);
         let ended = left.iter().copied().filter(|group| !self.is_folded(*group));
         let part = self.groups().chain(ended).collect();
+        let mut dirty = std::mem::take(&mut self.dirtied);
+        dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.upkeep());
         self.running = Some(Running {
+            dirty,
             left,
             bytes: self.unsaved_bytes,
             entries: self.unsaved_entries,
@@ -181,7 +208,6 @@ impl Applier {
             owed: self.owed.len(),
         });
         self.wanted = false;
-        self.upkeep_bytes = 0;
         self.unused.rounds = 0;
         Ok(self.store.begin_checkpoint_of(part, trees, metas))
     }
@@ -220,7 +246,7 @@ impl Applier {
         }
         self.root_saved = root_held(&held);
         self.save_to_forget();
-        Ok(CheckpointOutcome { held, durable })
+        Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
     }
 
     /// A keyspace that has moved away is forgotten when neither checkpoint knows it here.

@@ -194,11 +194,11 @@ impl Applier {
             // The membership's tree comes last.
             None => {
                 self.root_tree.relocate(offset, b"", usize::MAX)?;
-                self.count_upkeep(1, dirty);
+                self.count_upkeep(1, dirty, |by| &mut by.defragmentation);
                 return Ok(self.settle());
             }
         };
-        self.count_upkeep(1, dirty);
+        self.count_upkeep(1, dirty, |by| &mut by.defragmentation);
         let (group, from) = next;
         Ok(Phase::Moving { offset, group, from })
     }

@@ -20,6 +20,7 @@ use super::news::News;
 use super::requests::INSIDE_SEQ;
 use crate::btree::Sizes;
 use crate::multiraft::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
+use crate::multiraft::checkpoint::Causes;
 use crate::multiraft::defragment::Defragmented;
 use crate::multiraft::root::RootState;
 use crate::multiraft::turn::SoftState;
@@ -128,8 +129,8 @@ pub enum Told {
         group: GroupId,
         meta: SnapshotMeta,
     },
-    /// A checkpoint is durable.
-    Saved,
+    /// A checkpoint is durable, and has written so much.
+    Saved(Causes),
     Compacted(Compacted),
     Defragments {
         path: PathBuf,

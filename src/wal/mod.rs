@@ -267,6 +267,11 @@ impl Wal {
         recover::open(disk, dir, options)
     }
 
+    /// Reads the log as `open` does, with its errors, and changes nothing. Gives the number of its segments.
+    pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
+        recover::verify(disk, dir)
+    }
+
     /// Whether `dir` holds a log, whole or not.
     pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
         if !disk.exists(dir)? {

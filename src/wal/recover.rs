@@ -31,28 +31,8 @@ pub(super) fn open(
 ) -> Result<(Wal, BTreeMap<GroupId, GroupLog>), StorageError> {
     // A process that was killed may have left names that only the cache holds.
     disk.sync_dir(dir)?;
-    let names = disk.list(dir)?;
-    let mut sequences: Vec<u64> = names.iter().filter_map(|n| sequence_of_name(n)).collect();
-    sequences.sort_unstable();
-    let Some(newest) = sequences.last().copied() else {
-        return Err(damage(dir, 0, "a log segment", "none"));
-    };
-    let tail = Loaded::read(&*disk, dir, newest)?;
-    let oldest = tail.oldest_needed()?;
-    let (unneeded, needed) = sequences.split_at(sequences.partition_point(|s| *s < oldest));
-    check_none_missing(dir, oldest, needed)?;
-    let mut spares = Spares::found(&*disk, dir, &names, options)?;
-    for sequence in unneeded {
-        let length = check_unneeded(&*disk, dir, *sequence, &tail.header.identity)?;
-        spares.release(dir.join(segment_name(*sequence)), length);
-    }
-
-    let mut replay = Replay::new(&tail, oldest);
-    for sequence in oldest..newest {
-        replay.older(Loaded::read(&*disk, dir, sequence)?, &tail)?;
-    }
+    let (mut replay, tail, mut spares) = read(&*disk, dir, options)?;
     let identity = tail.header.identity;
-    let tail = replay.newest(tail)?;
     replay.segments.push_back(copied(&*disk, dir, tail, &mut spares)?);
     let Replay { groups, live, segments, next_batch, .. } = replay;
     let wal = Wal {
@@ -75,6 +55,40 @@ pub(super) fn open(
     let logs = ids.into_iter().map(|id| Ok((id, wal.group_log(id)?)));
     let logs = logs.collect::<Result<BTreeMap<_, _>, StorageError>>()?;
     Ok((wal, logs))
+}
+
+pub(super) fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
+    Ok(read(disk, dir, WalOptions::default())?.0.segments.len() + 1)
+}
+
+/// All of the log, its newest segment, and the files beside it. Nothing is written.
+fn read(
+    disk: &dyn Disk,
+    dir: &Path,
+    options: WalOptions,
+) -> Result<(Replay, Loaded, Spares), StorageError> {
+    let names = disk.list(dir)?;
+    let mut sequences: Vec<u64> = names.iter().filter_map(|n| sequence_of_name(n)).collect();
+    sequences.sort_unstable();
+    let Some(newest) = sequences.last().copied() else {
+        return Err(damage(dir, 0, "a log segment", "none"));
+    };
+    let tail = Loaded::read(disk, dir, newest)?;
+    let oldest = tail.oldest_needed()?;
+    let (unneeded, needed) = sequences.split_at(sequences.partition_point(|s| *s < oldest));
+    check_none_missing(dir, oldest, needed)?;
+    let mut spares = Spares::found(disk, dir, &names, options)?;
+    for sequence in unneeded {
+        let length = check_unneeded(disk, dir, *sequence, &tail.header.identity)?;
+        spares.release(dir.join(segment_name(*sequence)), length);
+    }
+
+    let mut replay = Replay::new(&tail, oldest);
+    for sequence in oldest..newest {
+        replay.older(Loaded::read(disk, dir, sequence)?, &tail)?;
+    }
+    let tail = replay.newest(tail)?;
+    Ok((replay, tail, spares))
 }
 
 /// `needed` are the sequences found from `oldest` on, ascending; the newest is among them.

@@ -47,7 +47,7 @@ run_client() { # CLIENT: its program, in the environment that the cluster's star
     etcdctl) ETCDCTL=$(etcdctl_binary) timeout 240 bash "$here/etcdctl.sh" ;;
     etcd-client) timeout 240 "$work/target/release/steps" ;;
     etcd3-pypi) timeout 240 "$work/venv/bin/python" "$here/pypi_etcd3.py" ;;
-    etcd3gw) timeout 240 "$work/venv/bin/python" "$here/pypi_etcd3gw.py" ;;
+    etcd3gw) REQUESTS_CA_BUNDLE=${CA:-} timeout 240 "$work/venv/bin/python" "$here/pypi_etcd3gw.py" ;;
     aetcd) timeout 240 "$work/venv-aetcd/bin/python" "$here/pypi_aetcd.py" ;;
     etcd3-npm) NODE_PATH=$work/node/node_modules timeout 240 node "$here/npm_etcd3.js" ;;
     *) echo "FAILED no client is called $1"; return 1 ;;

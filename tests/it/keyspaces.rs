@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-fn tool(name: &str, args: &[&str]) -> Ran {
+pub fn tool(name: &str, args: &[&str]) -> Ran {
     Command::new(tools().join(name)).args(args).output().expect("it runs").into()
 }
 
@@ -63,7 +63,10 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     );
     assert_ne!(seven[6], eight[6], "cluster ids");
     let header = ok(member, &["--keyspace=team-7", "get", "k", "-w", "fields", "--hex"]);
-    assert!(header.contains(&format!("\"ClusterID\" : {}", seven[6])), "{header}");
+    assert!(
+        header.contains(&format!("\"ClusterID\" : {}", seven[6].trim_start_matches('0'))),
+        "{header}"
+    );
 
     // What is everybody's is nobody's in a keyspace.
     for args in [&["member", "remove", "1"][..], &["keyspace", "list"]] {

@@ -21,6 +21,7 @@ mod failures;
 mod gateway;
 mod harness;
 mod http;
+mod insight;
 mod keyspaces;
 mod layers;
 mod membership;

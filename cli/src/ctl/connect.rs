@@ -3,7 +3,10 @@
 use super::{BAD_CONNECTION, Failure, text};
 use crate::discovery;
 use crate::duration::nanos;
+use crate::progress::Progress;
+use bytes::Bytes;
 use clap::{ArgAction, Args};
+use http_body::Frame;
 use hyper_util::rt::TokioIo;
 use quorate::api::naming::KEYSPACE_HEADER;
 use quorate::api::proto::etcdserverpb as pb;
@@ -23,6 +26,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tonic::body::Body;
+use tonic::codegen::BoxFuture;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Request, Uri};
 use tonic::transport::{Channel, Endpoint};
@@ -166,7 +170,7 @@ pub struct Asker {
 impl Service<Request<Body>> for Asker {
     type Response = <Channel as Service<Request<Body>>>::Response;
     type Error = <Channel as Service<Request<Body>>>::Error;
-    type Future = <Channel as Service<Request<Body>>>::Future;
+    type Future = BoxFuture<Self::Response, Self::Error>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.channel.poll_ready(cx)
@@ -178,7 +182,48 @@ impl Service<Request<Body>> for Asker {
         if let Some(keyspace) = &self.keyspace {
             request.headers_mut().insert(KEYSPACE_HEADER, keyspace.clone());
         }
-        self.channel.call(request)
+        let is_list = request.uri().path().ends_with("KV/Range");
+        let answer = self.channel.call(request);
+        let shown = move |body| match is_list {
+            true => Body::new(List { body, progress: None }),
+            false => body,
+        };
+        Box::pin(async move { Ok(answer.await?.map(shown)) })
+    }
+}
+
+/// A shorter list is not worth a thread that tells of it.
+const LONG_LIST_BYTES: u64 = 1 << 20;
+
+/// An answer that may take long to come. Its first five bytes say how long it is.
+struct List {
+    body: Body,
+    /// Decided with the first frame.
+    progress: Option<Option<Progress>>,
+}
+
+impl http_body::Body for List {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+        {
+            let begin = || {
+                let total = 5 + u64::from(u32::from_be_bytes(*data.get(1..)?.first_chunk()?));
+                (total >= LONG_LIST_BYTES).then(|| Progress::of_bytes("get", total))
+            };
+            self.progress
+                .get_or_insert_with(begin)
+                .iter_mut()
+                .for_each(|it| it.add(data.len() as u64));
+        }
+        Poll::Ready(frame)
     }
 }
 

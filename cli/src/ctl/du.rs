@@ -1,10 +1,12 @@
 //! `du`: what takes the space, by the beginning of keys.
 
 use super::keys::Pages;
+use super::page::Format;
 use super::{Ctl, Done};
 use crate::print::{human_bytes, table};
 use crate::progress::Progress;
 use clap::Args;
+use serde_json::json;
 use std::collections::BTreeMap;
 
 #[derive(Args)]
@@ -31,6 +33,10 @@ struct Used {
 
 impl Du {
     pub async fn run(&self, ctl: &Ctl) -> Done {
+        let is_json = matches!(ctl.format, Format::Json);
+        if !is_json {
+            ctl.format.check_text()?;
+        }
         let mut by_name: BTreeMap<String, Used> = BTreeMap::new();
         let (mut pages, mut progress) = (Pages::new(ctl, &self.prefix).await?, None);
         while let Some(page) = pages.next().await? {
@@ -52,6 +58,17 @@ impl Du {
         });
         let others = all.len().saturating_sub(self.top);
         all.truncate(self.top);
+        if is_json {
+            let prefixes = all
+                .iter()
+                .map(|(name, it)| json!({"prefix": name, "keys": it.keys, "bytes": it.bytes}));
+            let (prefixes, Used { keys, bytes }) = (prefixes.collect::<Vec<_>>(), total);
+            say!(
+                "{}",
+                json!({"revision": pages.revision, "keys": keys, "bytes": bytes, "prefixes": prefixes})
+            );
+            return Ok(());
+        }
         all.push((format!("all at revision {}", pages.revision), total));
         let row = |(name, used): &(String, Used)| {
             let share = used.bytes * 100 / total.bytes.max(1);

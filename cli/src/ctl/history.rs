@@ -5,6 +5,7 @@ use super::{Ctl, Done, Failure};
 use crate::go_text;
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::mvccpb::KeyValue;
 use quorate::io::biased_select;
 use std::time::Duration;
 
@@ -46,6 +47,15 @@ impl History {
             };
             if told.compact_revision > 0 {
                 say!("revisions before {} are compacted", told.compact_revision);
+                let (key, revision) = (self.key.clone().into(), told.compact_revision);
+                let then = pb::RangeRequest { key, revision, ..Default::default() };
+                let then =
+                    ctl.ask(then, async |kv, asked| kv.range(asked).await).await?.into_inner();
+                // No event tells of the value that has outlived the compaction.
+                then.kvs
+                    .iter()
+                    .filter(|kv| kv.mod_revision < revision)
+                    .try_for_each(|kv| self.say(kv))?;
                 watches.add(from(told.compact_revision));
             } else if told.canceled {
                 return Err(Failure::new(1, told.cancel_reason));
@@ -54,16 +64,20 @@ impl History {
             }
             for event in &told.events {
                 let kv = event.kv.clone().unwrap_or_default();
-                let shown =
-                    if self.full { kv.value.len() } else { kv.value.len().min(SHOWN_BYTES) };
-                let more = if shown < kv.value.len() { "..." } else { "" };
-                let (revision, version, length) = (kv.mod_revision, kv.version, kv.value.len());
-                let value = go_text::quote(&kv.value[..shown]);
                 match kind(event) {
-                    "DELETE" => say!("{revision:>12}  deleted"),
-                    _ => say!("{revision:>12}  version {version}, {length} B: {value}{more}"),
+                    "DELETE" => say!("{:>12}  deleted", kv.mod_revision),
+                    _ => self.say(&kv)?,
                 }
             }
         }
+    }
+
+    fn say(&self, kv: &KeyValue) -> Done {
+        let (revision, version, length) = (kv.mod_revision, kv.version, kv.value.len());
+        let shown = if self.full { length } else { length.min(SHOWN_BYTES) };
+        let (value, more) =
+            (go_text::quote(&kv.value[..shown]), if shown < length { "..." } else { "" });
+        say!("{revision:>12}  version {version}, {length} B: {value}{more}");
+        Ok(())
     }
 }

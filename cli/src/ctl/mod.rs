@@ -63,6 +63,10 @@ Examples:
 
 Every global option can also be given as a variable: ETCDCTL_ENDPOINTS, ETCDCTL_USER, ...";
 
+macro_rules! examples {
+    ($($line:literal),*) => { concat!("Examples:", $("\n  quoratectl ", $line),*) };
+}
+
 #[derive(Parser)]
 #[command(name = "quoratectl", about = "Asks a quorate or etcd cluster", after_help = EXAMPLES)]
 #[command(infer_subcommands = true)]
@@ -94,22 +98,29 @@ struct Ctl {
 #[derive(Subcommand)]
 enum Command {
     /// Print a key, or the keys in [KEY, END)
+    #[command(after_help = examples!("get config/ --prefix --keys-only", "get greeting --rev=7"))]
     Get(keys::Get),
     /// Write a value
+    #[command(after_help = examples!("put greeting hello", "put config/app < app.json"))]
     Put(keys::Put),
     /// Delete a key, or the keys in [KEY, END), and print how many there were
+    #[command(after_help = examples!("del config/ --prefix"))]
     Del(keys::Del),
     /// Read conditions and requests from standard input, and do them all at once
+    #[command(after_help = examples!("txn --interactive"))]
     Txn(txn::Txn),
     /// Forget all revisions before one
     Compaction(keys::Compaction),
     /// Print what happens to a key, or to the keys in [KEY, END)
+    #[command(after_help = examples!("watch config/ --prefix --rev=7", "watch greeting -- ./reload.sh"))]
     Watch(watch::Watch),
     /// Keys that end by themselves
     #[command(subcommand)]
+    #[command(after_help = examples!("lease grant 60"))]
     Lease(leases::Lease),
     /// Who is in the cluster
     #[command(subcommand)]
+    #[command(after_help = examples!("member add m4 --learner --peer-urls=https://10.0.0.4:2380"))]
     Member(members::Member),
     /// Let another member lead
     MoveLeader(members::MoveLeader),
@@ -125,6 +136,7 @@ enum Command {
     Downgrade(maintenance::Downgrade),
     /// Backups
     #[command(subcommand)]
+    #[command(after_help = examples!("snapshot save backup.db"))]
     Snapshot(snapshot::Snapshot),
     /// Whether users have to sign in
     #[command(subcommand)]
@@ -134,8 +146,10 @@ enum Command {
     User(auth::User),
     /// What users may do
     #[command(subcommand)]
+    #[command(after_help = examples!("role grant-permission app readwrite config/ --prefix"))]
     Role(auth::Role),
     /// Hold a lock until interrupted, or while a command runs
+    #[command(after_help = examples!("lock nightly -- ./job.sh"))]
     Lock(locks::Lock),
     /// Take part in an election, or look on
     Elect(locks::Elect),
@@ -290,6 +304,9 @@ impl Typed {
         if ctl.debug {
             eprintln!("{:?} --write-out={} --hex={}", ctl.connection, ctl.write_out, ctl.hex);
         }
+        if matches!(self.command, Command::Top(_) | Command::Diagnose(_) | Command::History(_)) {
+            ctl.format.check_text()?;
+        }
         match self.command {
             Command::Get(get) => wait_for(Box::pin(get.run(ctl))),
             Command::Put(put) => wait_for(Box::pin(put.run(ctl))),
@@ -322,7 +339,7 @@ impl Typed {
                 Ok(())
             }
             Command::Completion { shell } => {
-                say!("{}", super::manual::completion(command(), shell));
+                say!("{}", super::manual::completion_as_called(command(), shell));
                 Ok(())
             }
         }

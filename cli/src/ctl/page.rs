@@ -32,6 +32,13 @@ impl Format {
             _ => return Err(Failure::new(UNSUPPORTED, "unsupported output format")),
         })
     }
+    /// For commands that only speak to people.
+    pub fn check_text(self) -> Done {
+        match self {
+            Format::Simple | Format::Table => Ok(()),
+            other => Format::refused(&format!("{other:?}").to_lowercase()),
+        }
+    }
     fn refused<T>(name: &str) -> Result<T, Failure> {
         Err(Failure::new(UNSUPPORTED, format!("{name} not supported as output format")))
     }

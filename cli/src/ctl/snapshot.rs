@@ -80,11 +80,11 @@ pub async fn fetch(
     }
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     let (mut at, mut sum, mut last) = (0, Context::new(&SHA256), None);
-    let (mut version, mut progress) = (String::new(), None);
+    let (mut version, mut progress) = (String::new(), Progress::of_bytes("snapshot", 0));
     while let Some(piece) = stream.message().await.map_err(text)? {
         let length = piece.blob.len() as u64;
-        let total = length + piece.remaining_bytes;
-        progress.get_or_insert_with(|| Progress::of_bytes("snapshot", total)).add(length);
+        progress.add(length);
+        progress.set_left(piece.remaining_bytes);
         if !piece.version.is_empty() {
             version = piece.version;
         }

@@ -2,7 +2,7 @@
 
 use super::connect::timeout;
 use super::survey::{Survey, Told};
-use super::{Ctl, Done, interrupted};
+use super::{Ctl, Done, Failure, interrupted};
 use crate::print::{human_bytes, table};
 use clap::Args;
 use quorate::io::biased_select;
@@ -34,7 +34,8 @@ impl Top {
                 if std::io::stdout().is_terminal() && !self.once { "\x1b[H\x1b[J" } else { "" };
             say!("{clear}{}", show(&before, &now).trim_end());
             if self.once {
-                return Ok(());
+                let answers = now.endpoints.iter().any(|told| told.status.is_ok());
+                return answers.then_some(()).ok_or(Failure::silent(1));
             }
             before = now;
         }

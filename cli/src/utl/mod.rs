@@ -12,7 +12,7 @@ pub(super) use place::temporary;
 use super::ctl::page::Format;
 use super::ctl::parse;
 use super::print::human_bytes;
-use super::progress::Reading;
+use super::progress::Progress;
 use super::{Exit, manual};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate::io::{Disk, OsDisk};
@@ -42,10 +42,13 @@ enum Command {
     /// Write man pages and completions of the server and its tools into a directory
     #[command(hide = true)]
     Manual { dir: PathBuf },
-    /// Read the whole store of a data directory and check it
+    /// Read the whole store and log of a data directory and check them
     Verify {
         /// What the server is given as --data-dir; no server may be running on it
         data_dir: PathBuf,
+        /// What the server is given as --wal-dir
+        #[arg(long)]
+        wal_dir: Option<PathBuf>,
     },
     /// Give back the free space in the file of a stopped member's store (of a running one: etcdctl defrag)
     Defrag {
@@ -145,7 +148,9 @@ impl Typed {
         let format = Format::named(&self.write_out)?;
         match &self.command {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
-            Command::Completion { shell } => Ok(Exit::print(manual::completion(command(), *shell))),
+            Command::Completion { shell } => {
+                Ok(Exit::print(manual::completion_as_called(command(), *shell)))
+            }
             Command::Manual { dir } => match manual::write(dir) {
                 Ok(()) => Ok(Exit::print("")),
                 Err(error) => Err(format!("{}: {error}", dir.display())),
@@ -153,9 +158,11 @@ impl Typed {
             Command::Migrate { data_dir, target_version, .. } => {
                 migrate(&disk, data_dir, target_version)
             }
-            Command::Verify { data_dir } => {
-                let _shown = Reading::of("verify", &data_dir.join("member/snap/db"), 1);
-                verify::verify(disk, data_dir).map_err(|error| error.to_string())
+            Command::Verify { data_dir, wal_dir } => {
+                format.check_text()?;
+                let _shown = Progress::of_reading("verify", &data_dir.join("member/snap/db"), 1);
+                verify::verify(disk, data_dir, wal_dir.as_deref())
+                    .map_err(|error| error.to_string())
             }
             Command::Defrag { data_dir } => {
                 let done = rewrite(&disk, data_dir).map_err(|error| error.to_string())?;

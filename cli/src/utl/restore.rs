@@ -5,7 +5,7 @@
 
 use super::follow::Chosen;
 use super::place::Place;
-use crate::progress::Reading;
+use crate::progress::Progress;
 use crate::{Exit, beside, serve, server_config};
 use clap::Args;
 use quorate::backup::{self, Source};
@@ -145,8 +145,11 @@ impl Restore {
         let made = missing([&*config.data_dir, &member, &snap, &wal]);
         let done = source.and_then(|mut source| {
             // Once for its sum, and once for what is in it.
-            let _shown =
-                Reading::of("restore", &self.file, if self.skip_hash_check { 1 } else { 2 });
+            let _shown = Progress::of_reading(
+                "restore",
+                &self.file,
+                if self.skip_hash_check { 1 } else { 2 },
+            );
             restore(&disk, &mut *source, &wanted).map_err(|error| error.to_string())
         });
         if done.is_err() {

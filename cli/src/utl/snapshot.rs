@@ -2,7 +2,7 @@
 
 use crate::ctl::page::{Format, Forms, Page, Table};
 use crate::print::human_bytes;
-use crate::progress::Reading;
+use crate::progress::Progress;
 use crate::{Exit, beside};
 use quorate::backup::{self, Contents, SnapshotWriter, Source};
 use quorate::btree::{Store, StoreIdentity, StoreOptions};
@@ -35,7 +35,7 @@ fn tell(
 
 pub fn status(disk: &Arc<dyn Disk>, file: &Path, format: Format) -> Result<Exit, String> {
     let source = backup::open(disk, file).map_err(|error| error.to_string())?;
-    let shown = Reading::of("status", file, 1);
+    let shown = Progress::of_reading("status", file, 1);
     let now = source.status().map_err(|error| error.to_string())?;
     drop(shown);
     let cells = [
@@ -103,7 +103,7 @@ pub fn hash(disk: &Arc<dyn Disk>, file: &Path, rev: i64, format: Format) -> Resu
             ReadError::Storage(error) => error.to_string(),
         })
     };
-    let shown = Reading::of("hashkv", file, 1);
+    let shown = Progress::of_reading("hashkv", file, 1);
     let hash = match source {
         Source::Store(store) => {
             let keyspaces = store.keyspaces().map_err(|error| error.to_string())?;

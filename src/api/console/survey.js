@@ -70,6 +70,8 @@ async function look(past) {
     const alarm = name === 'etcd_debugging_server_alarms' && /alarm_type="(\w+)",server_id="(\w+)"/.exec(labels);
     return alarm ? [{ alarm: alarm[1], memberID: BigInt(`0x${alarm[2]}`).toString() }] : [];
   });
+  const troubled = own.lines.flatMap(([name, labels, value]) =>
+    (name === 'quorate_keyspace_alarms' && value > 0 ? [labels.split('"')[1]] : []));
   const at = Date.now() / 1000;
   const rows = members.map(async (member) => {
     const row = { id: member.ID, name: member.name || 'not started', learner: member.isLearner, known: member };
@@ -98,7 +100,7 @@ async function look(past) {
       return Object.assign(row, { answers: false, active, why: error.message });
     }
   });
-  const sample = { at, own: own.status.header, alarms, members: await Promise.all(rows) };
+  const sample = { at, own: own.status.header, alarms, troubled, members: await Promise.all(rows) };
   const newest = Math.max(...sample.members.map((m) => Number(m.status?.raftIndex ?? 0)));
   sample.members.forEach((m) => (m.lag = m.answers && newest - Number(m.status.raftAppliedIndex)));
   return sample;
@@ -121,7 +123,7 @@ export async function follow(tell) {
 }
 
 /// What is wrong, and what helps.
-export function findings({ members, alarms }) {
+export function findings({ members, alarms, troubled }) {
   const found = [];
   const voters = members.filter((m) => !m.learner);
   const away = voters.filter((m) => !m.answers && !m.active);
@@ -145,6 +147,7 @@ export function findings({ members, alarms }) {
     if (m.lag > LAG_MAX) found.push([`${m.name} is ${m.lag} entries behind`, 'its disk, processor or network is slower than the others\'']);
     if (m.syncMs > SYNC_MAX_MS) found.push([`${m.name}: one sync in a hundred takes about ${m.syncMs.toFixed(0)} ms`, 'give the member a disk of its own, an SSD']);
   }
+  for (const name of troubled) found.push([`keyspace ${name} has an alarm`, `quorate ctl --keyspace=${name} alarm list`]);
   const versions = new Set(members.flatMap((m) => m.status?.version ?? []));
   if (versions.size > 1) found.push([`members run different versions: ${[...versions].join(', ')}`, 'fine while you upgrade; finish it soon']);
   return found;

@@ -320,7 +320,7 @@ impl StateLane {
             StateJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
                 self.saved_ms = Some(now_ms);
-                effects.push(Effect::Tell(Told::Saved));
+                effects.push(Effect::Tell(Told::Saved(outcome.written)));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
                 groups.into_iter().for_each(|group| self.show(group, effects));
                 for (group, meta) in outcome.durable {

@@ -16,6 +16,7 @@ pub use text::PeerNow;
 use super::shared::lock;
 use crate::io::Mono;
 use crate::multiraft::apply::AppliedBatch;
+use crate::multiraft::checkpoint::Causes;
 use crate::mvcc::LeaseChange;
 use crate::types::reply::EventKind;
 use crate::types::{GroupId, NodeId};
@@ -44,6 +45,7 @@ pub struct Metrics {
     pub late_heartbeats: AtomicU64,
     pub awake_groups: AtomicU64,
     pub folds: AtomicU64,
+    saved: Mutex<Causes>,
     pub slow_read_indexes: AtomicU64,
     pub read_indexes_failed: AtomicU64,
     pub leases_renewed: AtomicU64,
@@ -145,6 +147,7 @@ impl Default for Metrics {
             late_heartbeats: AtomicU64::new(0),
             awake_groups: AtomicU64::new(0),
             folds: AtomicU64::new(0),
+            saved: Mutex::default(),
             slow_read_indexes: AtomicU64::new(0),
             read_indexes_failed: AtomicU64::new(0),
             leases_renewed: AtomicU64::new(0),
@@ -171,6 +174,13 @@ impl Default for Metrics {
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 impl Metrics {
+    pub fn saved(&self, written: Causes) {
+        let mut so_far = lock(&self.saved);
+        so_far.requests += written.requests;
+        so_far.compaction += written.compaction;
+        so_far.defragmentation += written.defragmentation;
+    }
+
     /// What one apply job did, and how long it took: its commands share that time equally.
     pub fn applied(&self, batch: &AppliedBatch, took: Duration) {
         let mut so_far = lock(&self.applied);

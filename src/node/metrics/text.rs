@@ -107,6 +107,20 @@ impl Metrics {
             "Total number of bytes written in WAL.",
             self.wal_bytes.load(Ordering::Relaxed),
         );
+        let (name, saved) = ("quorate_disk_written_bytes_total", *lock(&self.saved));
+        page.family(
+            name,
+            Type::Counter,
+            "Written to the log, and by checkpoints for what has changed their pages.",
+        );
+        for (cause, bytes) in [
+            ("log", self.wal_bytes.load(Ordering::Relaxed)),
+            ("requests", saved.requests),
+            ("compaction", saved.compaction),
+            ("defragmentation", saved.defragmentation),
+        ] {
+            page.value(name, &[("cause", cause)], bytes);
+        }
         histogram(
             page,
             "etcd_disk_backend_commit_duration_seconds",

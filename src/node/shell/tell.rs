@@ -30,7 +30,10 @@ impl Ways {
                 telling.snapshot_offered(group, to, &meta);
             }
             Told::Installed { group, meta } => telling.snapshot_applied(group, &meta),
-            Told::Saved => tracing::debug!("a checkpoint is durable"),
+            Told::Saved(written) => {
+                metrics.saved(written);
+                tracing::debug!(?written, "a checkpoint is durable");
+            }
             Told::Compacted(done) => {
                 metrics.versions_compacted.fetch_add(done.removed, Ordering::Relaxed);
                 let now_seconds = self.shared.io.clock.wall_ms() / 1000;

@@ -361,6 +361,11 @@ async fn resumption(endpoints: Vec<String>, folder: String) -> Outcome {
     seen.dedup();
     let wanted: Vec<String> = (1..=10).map(|i| i.to_string()).collect();
     eq!(seen, wanted);
+    // The next step dials all members.
+    while let Err(error) = member.get("/resume", None).await {
+        eq!((Instant::now() < limit, error.to_string()), (true, error.to_string()));
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
     Ok(())
 }
 

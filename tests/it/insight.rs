@@ -1,0 +1,54 @@
+//! What the tools and metrics that etcd does not have tell of a member.
+
+use crate::harness::{Cluster, http_get};
+use crate::keyspaces::{ctl, ok, tool};
+
+#[test]
+fn history_and_du_tell_what_is_there_in_the_form_that_was_asked_for() {
+    let cluster = Cluster::start("insight", 1, &[]);
+    let member = &cluster.members[0];
+    for (key, value) in [("a", "old"), ("a", "kept"), ("b", "other"), ("a", "new")] {
+        ok(member, &["put", key, value]);
+    }
+    ok(member, &["compaction", "4"]);
+    let history = ok(member, &["history", "a"]);
+    let values: Vec<_> = history.lines().filter_map(|line| line.split('"').nth(1)).collect();
+    assert_eq!(values, ["kept", "new"], "{history}");
+    let du: serde_json::Value = ok(member, &["du", "-w", "json"]).parse().expect("JSON");
+    assert_eq!((&du["bytes"], &du["prefixes"][0]["prefix"]), (&10.into(), &"b".into()));
+    assert_eq!(ctl(member, &["history", "a", "-w", "json"]).code, 4);
+}
+
+#[test]
+fn written_bytes_have_their_causes_and_verify_reads_the_log_too() {
+    let mut cluster = Cluster::start("causes", 1, &[]);
+    let member = &mut cluster.members[0];
+    let address = member.client();
+    let written = |cause: &str| -> u64 {
+        let name = format!("quorate_disk_written_bytes_total{{cause=\"{cause}\"}} ");
+        let (_, page) = http_get(&address, "/metrics").expect("a page");
+        page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).expect("a line")
+    };
+    (0..10).for_each(|_| drop(ok(member, &["put", "key", &"v".repeat(100_000)])));
+    // Of their page something stays.
+    for key in ["a", "b", "a"] {
+        ok(member, &["put", key, "v"]);
+    }
+    // It ends with everything saved.
+    ok(member, &["defrag", "--command-timeout=60s"]);
+    assert!((1_000_000..1_100_000).contains(&written("log")));
+    assert!(written("requests") >= 1_000_000 && written("compaction") == 0);
+    ok(member, &["compaction", "14"]);
+    ok(member, &["defrag", "--command-timeout=60s"]);
+    assert!(written("compaction") > 0 && written("defragmentation") > 0);
+
+    member.kill();
+    let verify = || tool("quorateutl", &["verify", &member.data_dir.display().to_string()]);
+    assert!(verify().stdout.ends_with("no damage found\n"));
+    for file in std::fs::read_dir(member.data_dir.join("member/wal")).expect("a log").flatten() {
+        let mut bytes = std::fs::read(file.path()).expect("a file");
+        bytes.iter_mut().skip(50_000).take(8).for_each(|byte| *byte ^= 1);
+        std::fs::write(file.path(), bytes).expect("it is ours");
+    }
+    verify().fails(".wal is damaged at offset");
+}
