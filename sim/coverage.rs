@@ -20,6 +20,7 @@ pub const PROBES: &[&str] = &[
     "defragmented",
     "demotion-begun",
     "demotion-ended",
+    "keys-buffered",
     "keyspace-folded",
     "pin-refused",
     "pins-at-one-index",

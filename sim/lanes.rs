@@ -205,6 +205,9 @@ impl World {
             match effect {
                 Effect::Publish(batch) => {
                     self.applied(m, &batch, before)?;
+                    if self.live(m).applier().buffered_keys(batch.group) > 0 {
+                        self.report.coverage.reached("keys-buffered");
+                    }
                     next.extend(publish(batch));
                 }
                 other => next.push(other),

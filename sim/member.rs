@@ -562,6 +562,7 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
         tail_entries: plan.tail_entries,
         slack_bytes: plan.slack_bytes(),
         fold_ms: plan.fold_ms(),
+        buffer_bytes: plan.buffer_bytes(),
     };
     boot.chunk_bytes = plan.snapshot_chunk_bytes;
     let core = &mut boot.core;

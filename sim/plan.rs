@@ -312,6 +312,10 @@ impl Plan {
     pub fn fold_ms(&self) -> u64 {
         pick(&mut self.stream("folds"), &[20, 50, 200, 5_000])
     }
+    /// What overwritten keys may take while they wait: next to nothing, a few pages, or more than any seed needs.
+    pub fn buffer_bytes(&self) -> u64 {
+        pick(&mut self.stream("buffer"), &[0, 0, 8 << 10, 32 << 20])
+    }
     /// How much the applier does at once, and when it saves by itself.
     pub fn state_bounds(&self) -> StateBounds {
         let draws = &mut self.stream("state-bounds");

@@ -7,9 +7,13 @@ use crate::loads::{VALUE_BYTES, compact, first_get, puts, revision, wait_ready};
 use crate::{Options, kinds, written_mb};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb as pb;
+use std::ops::Range;
 use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
 
 const OVERWRITES: u64 = 300_000;
+/// Ten times as many would take a quarter of an hour.
+const FILLED_SINGLY: u64 = 1_000_000;
 /// `key-` and twelve digits.
 const KEY_BYTES: usize = 16;
 /// gRPC ends messages at 2 GiB.
@@ -36,14 +40,38 @@ pub async fn run(options: &Options) {
     }
 }
 
+/// Puts the keys with these numbers, a hundred in a txn.
+pub async fn fill(connection: &Connection, keys: Range<u64>) {
+    let put = |n: u64| {
+        let (key, value) =
+            (format!("key-{n:012}").into(), Bytes::from_static(&[b'v'; VALUE_BYTES]));
+        let put = pb::PutRequest { key, value, ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    };
+    for first in keys.clone().step_by(1_000) {
+        let mut txns = JoinSet::new();
+        for from in (first..keys.end).step_by(100).take(10) {
+            let success = (from..keys.end).take(100).map(put).collect();
+            let (txn, to) = (pb::TxnRequest { success, ..Default::default() }, connection.clone());
+            txns.spawn_local(async move {
+                to.call::<_, pb::TxnResponse>("/etcdserverpb.KV/Txn", &txn).await.expect("a txn")
+            });
+        }
+        txns.join_all().await;
+    }
+}
+
 async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     let mut figures = Figures::new();
     let raw_mb = (keys as usize * (KEY_BYTES + VALUE_BYTES)) as f64 / 1e6;
     let mb = |bytes: u64| bytes as f64 / 1e6;
 
     let begun = Instant::now();
-    puts(cluster, keys, |n| n).await;
-    figures.push(("fill, puts/s", keys as f64 / begun.elapsed().as_secs_f64()));
+    let singly = keys.min(FILLED_SINGLY);
+    puts(cluster, singly, |n| n).await;
+    figures.push(("fill, puts/s of the first 1M", singly as f64 / begun.elapsed().as_secs_f64()));
+    fill(&Connection::open(&cluster.addresses()[0]).await.expect("a connection"), singly..keys)
+        .await;
     figures.push(("resident after it, MB", mb(cluster.memory().0)));
 
     cluster.stop();
@@ -87,7 +115,8 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     };
     let begun = Instant::now();
     // Keys all over the store, in an order without a pattern that a tree would like.
-    puts(cluster, OVERWRITES, move |n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys).await;
+    let scattered = move |n: u64| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys;
+    puts(cluster, OVERWRITES, scattered).await;
     figures.push((
         "300k random overwrites, puts/s",
         OVERWRITES as f64 / begun.elapsed().as_secs_f64(),
@@ -102,6 +131,14 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     let (disk, cpu) = since(cluster);
     figures.push(("compaction, processor s", cpu));
     figures.push(("written to the device, MB", disk));
+    figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
+
+    // Long enough for whatever a server puts off to fall due.
+    let (begun, more) = (Instant::now(), keys / 8);
+    puts(cluster, more, move |n| scattered(OVERWRITES + n)).await;
+    let rate = more as f64 / begun.elapsed().as_secs_f64();
+    figures.push(("an eighth of all overwritten, puts/s", rate));
+    figures.push(("written to the device, B/put", since(cluster).0 * 1e6 / more as f64));
     figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
     figures
 }

@@ -332,6 +332,7 @@ pub async fn boot_config(config: &Config, io: &Io) -> Result<BootConfig, String>
     let mut boot = BootConfig::new(&config.data_dir, core, founding);
     boot.wal_dir = config.wal_dir.clone();
     boot.store = StoreOptions { cache_bytes: config.cache_bytes };
+    boot.checkpoint.buffer_bytes = quorate::types::limits::buffer_bytes(config.cache_bytes);
     Ok(boot)
 }
 

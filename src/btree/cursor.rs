@@ -4,6 +4,7 @@
 //! steps over it, `prev` yields the one before it and steps back over it. So `next` followed by
 //! `prev` yields the same entry twice.
 
+use super::lookup::Finder;
 use super::node::Node;
 use super::tree::View;
 use crate::types::StorageError;
@@ -20,11 +21,13 @@ pub struct Cursor {
     leaf: Option<(Arc<Node>, usize)>,
     /// What it may still add to the cache.
     bytes_left: usize,
+    buffer: Option<Box<Finder>>,
 }
 
 impl Cursor {
     pub(super) fn new(view: View, bytes_left: usize) -> Cursor {
-        Cursor { view, path: Vec::new(), leaf: None, bytes_left }
+        let buffer = view.buffer().map(|buffer| Box::new(Finder::new(buffer.clone(), bytes_left)));
+        Cursor { view, path: Vec::new(), leaf: None, bytes_left, buffer }
     }
 
     /// `next` then yields the first entry at or above `key`, `prev` the last one below it.
@@ -82,7 +85,7 @@ impl Cursor {
             let Some((leaf, gap)) = &mut self.leaf else { return Ok(None) };
             if *gap < leaf.body.len() {
                 *gap += 1;
-                return Ok(Some(entry(leaf, *gap - 1)));
+                return entry(leaf, *gap - 1, &mut self.buffer).map(Some);
             }
             if !self.next_leaf()? {
                 return Ok(None);
@@ -96,7 +99,7 @@ impl Cursor {
             let Some((leaf, gap)) = &mut self.leaf else { return Ok(None) };
             if *gap > 0 {
                 *gap -= 1;
-                return Ok(Some(entry(leaf, *gap)));
+                return entry(leaf, *gap, &mut self.buffer).map(Some);
             }
             if !self.prev_leaf()? {
                 return Ok(None);
@@ -138,6 +141,13 @@ fn end_of(node: &Node) -> usize {
     if node.is_leaf() { node.body.len() } else { node.body.len() - 1 }
 }
 
-fn entry(leaf: &Node, i: usize) -> (Bytes, Bytes, bool) {
-    (leaf.body.key_shared(i), leaf.body.value_shared(i), leaf.body.is_live(i))
+fn entry(
+    leaf: &Node,
+    i: usize,
+    buffer: &mut Option<Box<Finder>>,
+) -> Result<(Bytes, Bytes, bool), StorageError> {
+    let key = leaf.body.key_shared(i);
+    let waiting = buffer.as_mut().map_or(Ok(None), |buffer| buffer.get(&key))?;
+    let value = waiting.map_or_else(|| leaf.body.value_shared(i), |item| item.value);
+    Ok((key, value, leaf.body.is_live(i)))
 }

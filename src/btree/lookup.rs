@@ -4,6 +4,7 @@ use super::node::{Item, Node};
 use super::pager::Pager;
 use super::tree::View;
 use crate::types::StorageError;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// Whether a found value is handed out as a slice of the node or as a copy.
@@ -51,14 +52,16 @@ pub struct Finder {
     view: View,
     /// Where the last key was, or would have been.
     leaf: Option<Arc<Node>>,
+    /// The keys that belong there: from the first on, and below the second if there is one.
+    bounds: (Bytes, Option<Bytes>),
     descents: usize,
     /// What it may still add to the cache.
     bytes_left: usize,
 }
 
 impl Finder {
-    pub(super) fn new(view: View) -> Finder {
-        Finder { bytes_left: view.pager().walk_bytes(), view, leaf: None, descents: 0 }
+    pub(super) fn new(view: View, bytes_left: usize) -> Finder {
+        Finder { view, leaf: None, bounds: Default::default(), descents: 0, bytes_left }
     }
 
     /// How many keys were not near the one before them.
@@ -67,16 +70,26 @@ impl Finder {
     }
 
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Item>, StorageError> {
-        if !self.leaf.as_ref().is_some_and(|leaf| leaf.body.spans(key)) {
+        if let Some(waiting) = self.view.waiting(key)? {
+            return Ok(Some(waiting));
+        }
+        let (from, below) = &self.bounds;
+        if self.leaf.is_none() || key < from || below.as_ref().is_some_and(|below| key >= below) {
             self.descents += 1;
             let Some(mut node) = self.view.root_node()? else { return Ok(None) };
+            let (mut from, mut below) = Default::default();
             while !node.is_leaf() {
-                node = self.view.pager().child_on_walk(
-                    &node,
-                    node.body.child_for(key),
-                    &mut self.bytes_left,
-                )?;
+                let i = node.body.child_for(key);
+                // The first child's key is empty: it begins where its parent does.
+                if i > 0 {
+                    from = node.body.key_shared(i);
+                }
+                if i + 1 < node.body.len() {
+                    below = Some(node.body.key_shared(i + 1));
+                }
+                node = self.view.pager().child_on_walk(&node, i, &mut self.bytes_left)?;
             }
+            self.bounds = (from, below);
             self.leaf = Some(node);
         }
         let leaf = self.leaf.as_ref().expect("it was found a moment ago");

@@ -89,7 +89,7 @@
 //!
 //! `page` (bytes of a node), `node` (nodes in memory), `lookup`, `insert`, `delete`, `cursor` (one
 //! tree), `tree` (writer and views), `cache`, `pager` (from references to nodes), `meta`,
-//! `catalogue`, `allocator`, `epoch`, `writer`, `checkpoint` (the file), `bulk`, `relocate`,
+//! `catalogue`, `allocator`, `epoch`, `writer`, `checkpoint` (the file), `bulk`, `buffered`, `relocate`,
 //! `verify`, `store` (the door).
 //!
 //! WHY NOT ...
@@ -98,11 +98,12 @@
 //! - *Free lists kept by writers?* A node that is copied while a checkpoint writes it gets its
 //!   page after the writer has let go of it. Comparing the old tree with the new one needs no
 //!   bookkeeping and is right for any two trees.
-//! - *A pending-write buffer beside the tree?* etcd has one, and copies it for its readers.
+//! - *A pending-write buffer in memory?* etcd has one, and copies it for its readers. Ours is a tree (`buffered`).
 //! - *Prefix compression?* The separators in inner nodes are cut short already; leaves are
 //!   searched in place.
 
 mod allocator;
+mod buffered;
 mod bulk;
 mod cache;
 mod catalogue;
@@ -127,6 +128,7 @@ mod tree;
 mod verify;
 mod writer;
 
+pub use buffered::Buffered;
 pub use bulk::BulkLoader;
 pub use checkpoint::{CheckpointDone, CheckpointJob, Step};
 pub use cursor::Cursor;

@@ -293,11 +293,6 @@ impl Slotted {
         Err(low)
     }
 
-    /// Whether `key` is not before the first key and not after the last.
-    pub fn spans(&self, key: &[u8]) -> bool {
-        self.count > 0 && self.key(0) <= key && key <= self.key(self.count - 1)
-    }
-
     /// The child of an inner node whose range holds `key`. Keys are lower bounds and the first
     /// one is empty, "from the beginning".
     pub fn child_for(&self, key: &[u8]) -> usize {

@@ -118,7 +118,14 @@ impl Tree {
     /// The tree as it is now, for readers and checkpoints. Cheap; the writer then copies what it
     /// changes for as long as the view lives.
     pub fn view(&self) -> View {
-        View::new(self.store.clone(), self.root.clone(), self.store.pin(), self.loose.clone())
+        self.view_behind(None)
+    }
+
+    /// One in which the values of `buffer` take the place of the tree's own: see `buffered`.
+    pub(super) fn view_behind(&self, buffer: Option<View>) -> View {
+        let (store, root, loose) = (self.store.clone(), self.root.clone(), self.loose.clone());
+        let (node, pin) = (OnceLock::new(), store.pin());
+        View(Arc::new(ViewInner { store, root, node, pin, loose, buffer }))
     }
 
     /// Makes the next checkpoint write anew what lies beyond `offset` in the file, so that it
@@ -196,6 +203,8 @@ struct ViewInner {
     /// Keeps the pages that this root can reach from being reused.
     pin: Arc<Pin>,
     loose: Option<Arc<Loose>>,
+    /// Readers look here first. A checkpoint does not: it is given the buffer as a tree of its own.
+    buffer: Option<View>,
 }
 
 /// A tree at one moment: immutable, cheap to clone, readable from any thread.
@@ -204,7 +213,7 @@ pub struct View(Arc<ViewInner>);
 
 impl View {
     pub(super) fn new(store: Store, root: Root, pin: Arc<Pin>, loose: Option<Arc<Loose>>) -> View {
-        View(Arc::new(ViewInner { store, root, node: OnceLock::new(), pin, loose }))
+        View(Arc::new(ViewInner { store, root, node: OnceLock::new(), pin, loose, buffer: None }))
     }
 
     pub(super) fn pager(&self) -> &Pager {
@@ -218,6 +227,14 @@ impl View {
     }
     pub(super) fn loose(&self) -> Option<&Arc<Loose>> {
         self.0.loose.as_ref()
+    }
+
+    pub(super) fn buffer(&self) -> Option<&View> {
+        self.0.buffer.as_ref()
+    }
+    /// What waits in the buffer for the key.
+    pub(super) fn waiting(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
+        self.buffer().map_or(Ok(None), |buffer| buffer.get(key))
     }
 
     /// One without entries, that keeps no page from being used again.
@@ -245,6 +262,9 @@ impl View {
     }
 
     pub fn get(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
+        if let Some(waiting) = self.waiting(key)? {
+            return Ok(Some(waiting));
+        }
         match self.node()? {
             Some(node) => lookup::get(self.pager(), node, key, Hand::Slice),
             None => Ok(None),
@@ -283,7 +303,7 @@ impl View {
 
     /// For keys of which many may lie near each other.
     pub fn finder(&self) -> Finder {
-        Finder::new(self.clone())
+        Finder::new(self.clone(), self.pager().walk_bytes())
     }
 
     /// A cursor over this view; it yields nothing before a seek.

@@ -240,6 +240,10 @@ impl Applier {
     pub fn checkpoints(&self) -> u64 {
         self.checkpoints
     }
+    #[cfg(any(test, feature = "inside"))]
+    pub fn buffered_keys(&self, group: GroupId) -> u64 {
+        self.groups.get(&group).map_or(0, |state| state.keyspace.buffered_keys())
+    }
     /// The newest state of a group, for readers.
     pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
         self.groups.get(&group).map(|state| state.keyspace.view())
@@ -268,6 +272,7 @@ impl Applier {
             return Ok(None);
         };
         state.is_used = true;
+        state.keyspace.set_buffer_bytes(self.policy.buffer_bytes);
         let mut last = entries.first().expect("an apply job has entries");
         // Each entry may change pages of its own, of which every one is kept whole.
         let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
@@ -725,7 +730,7 @@ impl Applier {
         let Some(state) = self.groups.get_mut(&group) else {
             return Ok(None);
         };
-        let mut trees = state.keyspace.trees()?;
+        let mut trees = state.keyspace.trees_to_send()?;
         if group == GroupId::ROOT {
             trees.push((TreeKind(ROOT_TREE), self.root_tree.view()));
         }

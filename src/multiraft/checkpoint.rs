@@ -29,6 +29,8 @@ pub struct CheckpointPolicy {
     pub slack_bytes: u64,
     /// A keyspace that is saved, and not used for so long, is folded.
     pub fold_ms: u64,
+    /// What overwritten keys of a large keyspace may take while they wait (`btree::Buffered`).
+    pub buffer_bytes: u64,
 }
 
 impl Default for CheckpointPolicy {
@@ -38,6 +40,7 @@ impl Default for CheckpointPolicy {
             tail_entries: limits::WAL_TAIL_ENTRIES,
             slack_bytes: limits::STORE_SLACK_BYTES,
             fold_ms: 5_000,
+            buffer_bytes: limits::buffer_bytes(limits::CACHE_BYTES_DEFAULT),
         }
     }
 }

@@ -31,7 +31,7 @@ use super::wire::{NodeMessage, SnapshotChunk, SnapshotFetch, SnapshotItem};
 use crate::btree::{BulkLoader, Store, Tree, TreeKind, View};
 use crate::codec::checksum::crc32;
 use crate::codec::varint::{put_bytes, put_varint};
-use crate::mvcc::TREE_KINDS;
+use crate::mvcc::{BY_KEY_BUFFER, TREE_KINDS};
 use crate::types::message::SnapshotMeta;
 use crate::types::{GroupId, StorageError};
 use bytes::{Bytes, BytesMut};
@@ -264,7 +264,8 @@ impl Installer {
             return Ok(refused);
         };
         let in_place = chunk.meta_index == loading.meta.index && chunk.after == loading.cursor;
-        if !in_place || checksum(&chunk.items) != chunk.crc || !is_ascending(&chunk) {
+        let has_buffer = chunk.items.iter().any(|item| item.kind == BY_KEY_BUFFER.0);
+        if !in_place || has_buffer || checksum(&chunk.items) != chunk.crc || !is_ascending(&chunk) {
             return Ok(refused);
         }
         for item in chunk.items {

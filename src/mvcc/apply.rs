@@ -258,7 +258,7 @@ impl<'a> Write<'a> {
         let record = Record::encode(new, old, keyspace.state.compact_revision);
         let live = record.is_live();
         keyspace.by_rev.put(&revision_key(record.revision), record.raw().clone(), live)?;
-        keyspace.by_key.put(new.key, record.head(), live)?;
+        keyspace.by_key.put(new.key, record.head(), live, old.is_some_and(Record::is_live))?;
         keyspace.changes += 1;
         self.digest.change(&record);
         Ok(record)

@@ -11,7 +11,7 @@
 use super::auth::stored;
 use super::heads::Heads;
 use super::key::{META_STATE, alarm_key, attachment_key, lease_key, revision_key};
-use super::keyspace::{BY_KEY, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, State};
+use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, State};
 use super::lease::LeaseInfo;
 use super::record::{NewRecord, Record, about_head};
 use crate::auth::AuthState;
@@ -176,6 +176,7 @@ impl Import {
             (META, meta),
             (LEASES, leases),
             (LEASE_KEYS, attached),
+            (BY_KEY_BUFFER, self.store.tree(self.group, BY_KEY_BUFFER)),
         ];
         Keyspace::from_trees(self.group, trees.into_iter().collect())
     }

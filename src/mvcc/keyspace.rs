@@ -7,7 +7,7 @@ use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
 use super::record::{NewRecord, Record, Scan, put_varint, zigzag};
 use super::view::{KeyspaceView, Pins};
 use crate::auth::AuthState;
-use crate::btree::{CheckpointDone, Store, Tree, TreeKind, View};
+use crate::btree::{Buffered, CheckpointDone, Store, Tree, TreeKind, View};
 use crate::types::{GroupId, LeaseId, LogIndex, Revision, StorageError, Term};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -23,8 +23,10 @@ pub const META: TreeKind = TreeKind(3);
 pub const LEASES: TreeKind = TreeKind(4);
 /// (lease, key) → nothing.
 pub const LEASE_KEYS: TreeKind = TreeKind(5);
+/// user key → a newer record than `BY_KEY` has (`btree::Buffered`). Never leaves its member.
+pub const BY_KEY_BUFFER: TreeKind = TreeKind(6);
 /// Every tree of a keyspace, in the order `Keyspace::trees` gives them.
-pub const TREE_KINDS: [TreeKind; 5] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS];
+pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS, BY_KEY_BUFFER];
 
 /// The format of the state in the META tree; another one is refused.
 const STATE_FORMAT: u64 = 1;
@@ -111,7 +113,7 @@ impl State {
 pub struct Keyspace {
     pub(super) group: GroupId,
     pub(super) by_rev: Tree,
-    pub(super) by_key: Tree,
+    pub(super) by_key: Buffered,
     pub(super) meta: Tree,
     pub(super) leases: Tree,
     pub(super) lease_keys: Tree,
@@ -154,7 +156,7 @@ impl Keyspace {
         let mut keyspace = Keyspace {
             group,
             by_rev: take(BY_REV)?,
-            by_key: take(BY_KEY)?,
+            by_key: Buffered::new(take(BY_KEY)?, take(BY_KEY_BUFFER)?),
             meta: take(META)?,
             leases: take(LEASES)?,
             lease_keys: take(LEASE_KEYS)?,
@@ -224,9 +226,15 @@ impl Keyspace {
     /// What holds after every command and every step of a compaction.
     pub(super) fn check(&self) {
         assert!(self.state.is_sound(), "counters contradict each other: {:?}", self.state);
-        assert!(self.by_key.len() <= self.by_rev.len(), "a key without a version");
-        assert!(self.by_key.live() <= self.by_rev.live(), "a living key without a value");
-        assert!(self.lease_keys.len() <= self.by_key.live(), "a lease holds a key that is gone");
+        let [by_key, _] = self.by_key.parts();
+        assert!(by_key.len() <= self.by_rev.len(), "a key without a version");
+        assert!(by_key.live() <= self.by_rev.live(), "a living key without a value");
+        assert!(self.lease_keys.len() <= by_key.live(), "a lease holds a key that is gone");
+    }
+
+    /// What `Store::verify` cannot see in one tree alone.
+    pub fn verify(&self) -> Result<(), StorageError> {
+        self.by_key.verify()
     }
 
     pub fn group(&self) -> GroupId {
@@ -242,8 +250,17 @@ impl Keyspace {
     }
     /// What it takes of the store, written or not.
     pub fn bytes(&self) -> u64 {
-        let trees = [&self.by_rev, &self.by_key, &self.meta, &self.leases, &self.lease_keys];
-        trees.into_iter().map(Tree::bytes).sum()
+        let others = [&self.by_rev, &self.meta, &self.leases, &self.lease_keys];
+        others.into_iter().chain(self.by_key.parts()).map(Tree::bytes).sum()
+    }
+    /// How many overwritten keys wait in the buffer.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn buffered_keys(&self) -> u64 {
+        self.by_key.parts()[1].len()
+    }
+    /// How much the buffer may take. Replies are the same whatever it is; by default nothing waits.
+    pub fn set_buffer_bytes(&mut self, bytes: u64) {
+        self.by_key.buffer_bytes = bytes;
     }
     /// The users and roles as applied so far.
     #[cfg(any(test, feature = "inside"))]
@@ -309,7 +326,7 @@ impl Keyspace {
         };
         let record = Record::encode(&last, older.as_ref(), self.state.compact_revision);
         self.by_rev.put(&revision_key(record.revision), record.raw().clone(), record.is_live())?;
-        self.by_key.put(&no_key, record.head(), record.is_live())?;
+        self.by_key.put(&no_key, record.head(), false, false)?;
         self.state.revision = main;
         self.compact(main).expect("the newest revision can be compacted");
         Ok(())
@@ -326,7 +343,7 @@ impl Keyspace {
         (self.state.applied, self.state.compacted, self.state.compact_scan)
     }
 
-    /// The views to checkpoint or to stream, of one moment; writes the counters into the META
+    /// The views to checkpoint, of one moment; writes the counters into the META
     /// tree first, if they have changed: a checkpoint has nothing to write for a keyspace that rests.
     pub fn trees(&mut self) -> Result<Vec<(TreeKind, View)>, StorageError> {
         if self.saved != Some(self.counted()) {
@@ -337,10 +354,18 @@ impl Keyspace {
         Ok(TREE_KINDS.into_iter().zip(views).collect())
     }
 
+    /// The same to stream to another member, which gets every head where it belongs.
+    pub fn trees_to_send(&mut self) -> Result<Vec<(TreeKind, View)>, StorageError> {
+        let trees = self.trees()?.into_iter().filter(|(kind, _)| *kind != BY_KEY_BUFFER);
+        let whole = |(kind, view)| (kind, if kind == BY_KEY { self.by_key.view() } else { view });
+        Ok(trees.map(whole).collect())
+    }
+
     /// In the order of `TREE_KINDS`.
-    fn all_trees(&mut self) -> [&mut Tree; 5] {
+    fn all_trees(&mut self) -> [&mut Tree; 6] {
         let Keyspace { by_rev, by_key, meta, leases, lease_keys, .. } = self;
-        [by_rev, by_key, meta, leases, lease_keys]
+        let [by_key, buffer] = by_key.parts_mut();
+        [by_rev, by_key, meta, leases, lease_keys, buffer]
     }
 
     /// Whether `open` takes but a moment: it works out every user's rights.

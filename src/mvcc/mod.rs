@@ -20,6 +20,7 @@
 //! |---|---|---|
 //! | `BY_REV` | main, sub | every version of every key (`record`): history, feed, order of HashKV |
 //! | `BY_KEY` | user key | the key's newest version, *live* unless it is a tombstone |
+//! | `BY_KEY_BUFFER` | user key | in a large keyspace: newest versions on their way into `BY_KEY`, read as part of it |
 //! | `META` | see `key` | counters, hash ring, alarms, users and roles |
 //! | `LEASES` | lease | TTL, checkpointed remainder, the entry that granted it |
 //! | `LEASE_KEYS` | lease, key | attachments |
@@ -90,7 +91,7 @@ pub use feed::{Feed, FeedRevision};
 pub use hash::{HashKv, HashRead};
 pub use history::{HistoryRead, HistoryValue};
 pub use import::{Import, ImportedState};
-pub use keyspace::{BY_KEY, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, TREE_KINDS};
+pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, TREE_KINDS};
 pub use lease::{LeaseInfo, LeaseKeysRead};
 pub use reading::{Found, Hand, RangeRead, Totals};
 pub use record::NewRecord;

@@ -61,6 +61,10 @@ pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 pub const STORE_SLACK_BYTES: u64 = 32 << 20;
 /// Default page cache, dirty pages included: what a million small keys take.
 pub const CACHE_BYTES_DEFAULT: usize = 256 << 20;
+/// What a keyspace's buffer of overwritten keys may take, and every checkpoint may have to write.
+pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
+    cache_bytes as u64 / 8
+}
 /// WAL tail beyond the store at which a checkpoint is due, and at twice which proposals wait.
 pub const WAL_TAIL_BYTES: u64 = 64 << 20;
 /// Entries beyond the store at which one is due: what a start repeats in two seconds.

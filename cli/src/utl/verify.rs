@@ -4,6 +4,7 @@ use crate::Exit;
 use quorate::bbolt;
 use quorate::btree::{Store, StoreOptions, VerifyReport};
 use quorate::io::{Disk, OpenMode};
+use quorate::mvcc::Keyspace;
 use quorate::types::StorageError;
 use quorate::types::limits::CACHE_BYTES_DEFAULT;
 use quorate::wal::Wal;
@@ -36,6 +37,9 @@ pub fn verify(
     let mut exit = told(&path, &store.verify()?);
     let log = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
     if exit.code == 0 {
+        for group in store.group_metas().into_keys() {
+            Keyspace::open(group, &store)?.verify()?;
+        }
         let found = match wal_dir.is_some() || Wal::exists(&*disk, &log)? {
             true => format!("{} segments", Wal::verify(&*disk, &log)?),
             false => "no log is here, and none was read; see --wal-dir".to_string(),

@@ -1,5 +1,6 @@
 //! The forest against a `BTreeMap`, and against a disk that loses power.
 
+mod buffered;
 mod crash;
 mod layout;
 mod model;

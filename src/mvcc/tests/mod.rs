@@ -44,8 +44,13 @@ impl Kit {
         let identity =
             StoreIdentity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
         let store = Store::create(Arc::clone(&disk), Path::new(PATH), identity, OPTIONS).unwrap();
-        let keyspace = Keyspace::open(GroupId::ROOT, &store).unwrap();
-        Kit { disk, store, keyspace, index: 0 }
+        Kit { keyspace: Kit::open(&store), disk, store, index: 0 }
+    }
+    /// As if it were large: overwritten keys wait.
+    fn open(store: &Store) -> Keyspace {
+        let mut keyspace = Keyspace::open(GroupId::ROOT, store).unwrap();
+        keyspace.set_buffer_bytes(0);
+        keyspace
     }
     pub fn apply(&mut self, command: &Command) -> Applied {
         self.apply_in_term(command, 1)
@@ -128,7 +133,8 @@ impl Kit {
     pub fn reopen(&mut self) {
         self.checkpoint();
         self.store = Store::open(Arc::clone(&self.disk), Path::new(PATH), OPTIONS).unwrap();
-        self.keyspace = Keyspace::open(GroupId::ROOT, &self.store).unwrap();
+        self.keyspace = Kit::open(&self.store);
+        self.keyspace.verify().unwrap();
         assert_eq!(self.keyspace.applied().0, LogIndex(self.index));
     }
 }

@@ -288,9 +288,10 @@ proptest! {
 
     #[test]
     fn twins_agree(steps in steps()) {
-        // One is compacted and restarted as the steps say, the other at the very end.
+        // One is compacted and restarted as the steps say; the other at the very end, and has no buffer.
         let mut busy = Kit::new();
         let mut lazy = Kit::new();
+        lazy.keyspace.set_buffer_bytes(u64::MAX);
         for step in &steps {
             match step {
                 Step::RemoveOld(budget) => drop(busy.keyspace.compact_step(*budget).unwrap()),
@@ -323,7 +324,7 @@ proptest! {
         // What is stored is the same in the end: compaction has left the same records.
         for kind in [BY_REV, BY_KEY, LEASES, LEASE_KEYS] {
             let all = |kit: &mut Kit| {
-                let trees = kit.keyspace.trees().unwrap();
+                let trees = kit.keyspace.trees_to_send().unwrap();
                 let view = trees.into_iter().find(|(k, _)| *k == kind).unwrap().1;
                 let mut cursor = view.cursor();
                 cursor.seek_first().unwrap();
