@@ -93,17 +93,19 @@ impl Cluster {
 
     /// Resident bytes of the first member, now and at most.
     pub fn memory(&self) -> (u64, u64) {
+        (self.status_bytes("VmRSS:"), self.status_bytes("VmHWM:"))
+    }
+
+    /// The same without the pages of its program.
+    pub fn heap_bytes(&self) -> u64 {
+        self.status_bytes("RssAnon:")
+    }
+
+    fn status_bytes(&self, name: &str) -> u64 {
         let status = format!("/proc/{}/status", self.inner.members[0].pid());
         let status = std::fs::read_to_string(status).unwrap_or_default();
-        let field = |name: &str| {
-            status
-                .lines()
-                .find_map(|line| line.strip_prefix(name))
-                .and_then(|rest| rest.trim().trim_end_matches(" kB").trim().parse::<u64>().ok())
-                .unwrap_or(0)
-                * 1024
-        };
-        (field("VmRSS:"), field("VmHWM:"))
+        let field = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix(" kB"));
+        field.and_then(|field| field.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
     }
 
     /// The most memory is counted anew.

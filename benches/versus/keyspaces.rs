@@ -10,11 +10,13 @@ use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
+const IN_USE: &[&str] = &["awake", "unfolded"];
+
 pub async fn run(options: &Options, count: u64) {
     println!("\n== {count} keyspaces on 3 members; processor and memory for each member");
     let mut cluster = Cluster::start(Kind::Quorate, &options.quorate, 3, false);
     loads::wait_ready(&cluster).await;
-    let (alone, _) = cluster.memory();
+    let alone = cluster.heap_bytes();
     let member = connect(&cluster, 0).await;
     let mut makers = JoinSet::new();
     for first in 0..100 {
@@ -26,7 +28,7 @@ pub async fn run(options: &Options, count: u64) {
         });
     }
     makers.join_all().await;
-    rest(&cluster).await;
+    rest(&cluster, IN_USE).await;
     let mut took = Vec::new();
     for n in count..count + 21 {
         let began = Instant::now();
@@ -34,22 +36,28 @@ pub async fn run(options: &Options, count: u64) {
         took.push(began.elapsed().as_secs_f64() * 1e3);
     }
     println!("one more is made in {:.0} ms", crate::median(took));
-    rest(&cluster).await;
+    rest(&cluster, IN_USE).await;
     let before = cluster.ran();
     tokio::time::sleep(Duration::from_secs(5)).await;
     println!("idle: {:.2} % of a core", (cluster.ran() - before).as_secs_f64() / 15.0 * 100.0);
     lose_one(&mut cluster).await;
     // Until it leads its share again.
     tokio::time::sleep(Duration::from_secs(10)).await;
-    rest(&cluster).await;
-    let each = cluster.memory().0.saturating_sub(alone) as f64 / count as f64;
-    println!("memory after that start: {:.1} kB for each", each / 1e3);
+    rest(&cluster, IN_USE).await;
+    let each = cluster.heap_bytes().saturating_sub(alone) as f64 / count as f64;
+    println!("memory after that start: {each:.0} B for each");
     let many = count.min(1_000);
-    for (writers, active) in
-        [(1_000, 1), (1_000, many), (1_000, 1), (1_000, many), (10, 1), (10, many)]
-    {
-        let rate = in_turn(&cluster, writers, active, options.seconds).await;
-        println!("{writers} writers to {active} of them in turn: {rate:.0} puts a second");
+    for &writers in &options.clients {
+        let mut rates = [Vec::new(), Vec::new()];
+        for at in (0..options.rounds).flat_map(|round| crate::order(2, round)) {
+            rates[at].push(in_turn(&cluster, writers as u64, [1, many][at], options.seconds).await);
+            rest(&cluster, &["awake"]).await;
+        }
+        let share = crate::ratio(&rates[1], &rates[0], |rate| *rate);
+        let [one, all] = rates.map(crate::median);
+        println!(
+            "{writers} writers: {one:.0} puts/s to one, {all:.0} to {many} in turn: {share:.2}"
+        );
     }
     if options.keys > 0 {
         neighbours(&cluster, options).await;
@@ -71,26 +79,27 @@ async fn create(member: &Connection, name: &str, quota_bytes: u64) {
     made.await.expect("a keyspace");
 }
 
+async fn status(of: &Connection) -> pb::StatusResponse {
+    of.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.expect("a status")
+}
+
 /// Whether it was taken.
 async fn put(keyspace: &Connection, n: u64) -> bool {
     let value = Bytes::from_static(&[b'v'; VALUE_BYTES]);
     loads::request(keyspace, Load::Put, format!("key-{n:012}").into(), value).await.is_ok()
 }
 
-/// Until all keyspaces rest and are folded.
-async fn rest(cluster: &Cluster) {
+/// Until no further keyspace is in any of these states.
+async fn rest(cluster: &Cluster, states: &[&str]) {
     let limit = Instant::now() + Duration::from_secs(60);
     for member in cluster.members().iter().filter(|member| member.is_running()) {
         let page = || http_get(&member.client(), "/metrics").expect("a page").1;
-        while !["awake", "unfolded"]
-            .iter()
-            .all(|it| page().contains(&format!("\nquorate_keyspaces_{it} 1\n")))
-        {
+        while !states.iter().all(|it| page().contains(&format!("\nquorate_keyspaces_{it} 1\n"))) {
             assert!(Instant::now() < limit, "keyspaces do not come to rest");
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    tokio::time::sleep(Duration::from_secs(states.len() as u64)).await;
 }
 
 /// Kills a member that leads keyspaces, and starts it again as the first of the cluster.
@@ -103,9 +112,8 @@ async fn lose_one(cluster: &mut Cluster) {
     };
     let (id, led) = loop {
         cluster.members_mut().rotate_left(1);
-        let (member, ask) = (connect(cluster, 0).await, pb::StatusRequest {});
-        let status = member.call::<_, pb::StatusResponse>("/etcdserverpb.Maintenance/Status", &ask);
-        let id = status.await.expect("a status").header.expect("a header").member_id;
+        let member = connect(cluster, 0).await;
+        let id = status(&member).await.header.expect("a header").member_id;
         let led = leaders(&member).await.expect("a list").iter().filter(|it| **it == id).count();
         if led > 0 {
             break (id, led);
@@ -118,12 +126,12 @@ async fn lose_one(cluster: &mut Cluster) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     println!("the leader of {led} is killed: all are led again after {:.1?}", began.elapsed());
-    rest(cluster).await;
+    rest(cluster, IN_USE).await;
     let began = Instant::now();
     cluster.members_mut()[0].start();
     loads::wait_ready(cluster).await;
     println!("it starts, and answers a linearizable get after {:.2?}", began.elapsed());
-    rest(cluster).await;
+    rest(cluster, IN_USE).await;
 }
 
 /// Puts a second.
@@ -171,22 +179,11 @@ async fn neighbours(cluster: &Cluster, options: &Options) {
     let (member, keys) = (connect(cluster, 0).await, options.keys);
     create(&member, "heavy", keys * 450).await;
     let heavy = member.within("heavy");
-    let mut fillers = JoinSet::new();
-    for first in 0..500 {
-        let heavy = heavy.clone();
-        fillers.spawn_local(async move {
-            for n in (first..keys).step_by(500) {
-                while !put(&heavy, n).await {}
-            }
-        });
-    }
-    let filled = tokio::time::timeout(Duration::from_secs(600), fillers.join_all());
-    filled.await.expect("the keys fit into the quota");
-    rest(cluster).await;
-    println!(
-        "a bystander's put p99 alone: {:.1} ms",
-        bystander_p99_ms(cluster, options.seconds).await
-    );
+    crate::large::fill(&heavy, 0..keys).await;
+    rest(cluster, IN_USE).await;
+    // A p99 takes some thousand puts.
+    let seconds = options.seconds.max(10.0);
+    println!("a bystander's put p99 alone: {:.1} ms", bystander_p99_ms(cluster, seconds).await);
     for (requests, bytes) in [(500, 20_000_000), (0, 0)] {
         let (requests_per_second, bytes_per_second) = (Some(requests), Some(bytes));
         let limits = Some(own::KeyspaceLimits {
@@ -194,16 +191,23 @@ async fn neighbours(cluster: &Cluster, options: &Options) {
             bytes_per_second,
             ..Default::default()
         });
-        let change =
-            own::KeyspaceChangeRequest { name: "heavy".into(), limits, ..Default::default() };
+        // It is full after a second or two.
+        let held = status(&heavy).await.db_size_in_use as u64;
+        let quota_bytes = Some(held + if requests > 0 { 200_000 } else { 8_000_000 });
+        let name = "heavy".into();
+        let change = own::KeyspaceChangeRequest { name, limits, quota_bytes, ..Default::default() };
         member
             .call::<_, own::Keyspace>("/quorate.Keyspaces/Change", &change)
             .await
             .expect("limits");
-        let _noise = noise(&heavy, keys);
-        let p99 = bystander_p99_ms(cluster, options.seconds).await;
+        let noise = noise(&heavy, keys);
+        let p99 = bystander_p99_ms(cluster, seconds).await;
+        drop(noise);
+        // Until its rates allow a question.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let alarms = status(&heavy).await.errors;
         println!(
-            "beside one that writes, lists and watches, {requests} requests and {bytes} B a second (0: any): {p99:.1} ms"
+            "beside one that writes, lists and watches, {requests} requests and {bytes} B a second (0: any): {p99:.1} ms; it has {alarms:?}"
         );
     }
 }

@@ -29,8 +29,8 @@ use std::sync::Arc;
 /// A further group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listed {
-    /// The voters it was born with.
-    pub born: BTreeSet<NodeId>,
+    /// The voters it was born with. Thousands have the same, and share them.
+    pub born: Arc<BTreeSet<NodeId>>,
     pub keyspace: KeyspaceInfo,
     /// A replica that has nothing yet is then not an empty keyspace without users, but one that lags.
     pub was_made_to_load: bool,
@@ -67,7 +67,7 @@ impl Catalogue {
         groups: impl IntoIterator<Item = (GroupId, KeyspaceInfo)>,
         voters: &[NodeId],
     ) -> Catalogue {
-        let born: BTreeSet<NodeId> = voters.iter().copied().collect();
+        let born: Arc<BTreeSet<NodeId>> = Arc::new(voters.iter().copied().collect());
         let further = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
         let listed = |(group, keyspace)| {
             (group, Arc::new(Listed { born: born.clone(), keyspace, ..Listed::default() }))
@@ -109,6 +109,12 @@ impl Catalogue {
         self.groups.get(&group).map(|listed| listed.keyspace.phase).unwrap_or_default()
     }
 
+    /// The newest group's voters, if they are these.
+    fn shared(&self, born: BTreeSet<NodeId>) -> Arc<BTreeSet<NodeId>> {
+        let newest = self.groups.values().next_back().filter(|listed| *listed.born == born);
+        newest.map_or_else(|| Arc::new(born), |listed| listed.born.clone())
+    }
+
     pub(super) fn load_row(&mut self, tag: u8, id: u64, value: &Bytes) -> Result<(), &'static str> {
         let mut reader = Reader::new(value);
         match tag {
@@ -126,7 +132,8 @@ impl Catalogue {
                     _ => Some(Box::new(decode_placement(&mut reader).map_err(|error| error.what)?)),
                 };
                 self.has_placed |= placement.is_some();
-                let listed = Listed { born, keyspace, was_made_to_load, placement };
+                let listed =
+                    Listed { born: self.shared(born), keyspace, was_made_to_load, placement };
                 self.groups.insert(GroupId(id), Arc::new(listed));
             }
             SITE => {
@@ -217,7 +224,7 @@ impl RootState {
         let group = GroupId(before.0.max(GroupId::ROOT.0) + 1);
         self.catalogue.newest = group;
         let listed = Listed {
-            born,
+            born: self.catalogue.shared(born),
             keyspace,
             was_made_to_load: phase == Phase::Loading,
             placement: placement.map(Box::new),
@@ -315,7 +322,7 @@ mod tests {
         let voters = Bytes::from_static(&[2, 1, 3]);
         catalogue.load_row(GROUP, 7, &voters).expect("a row of old");
         let listed = &catalogue.groups[&GroupId(7)];
-        assert_eq!(listed.born, BTreeSet::from([NodeId(1), NodeId(3)]));
+        assert_eq!(*listed.born, BTreeSet::from([NodeId(1), NodeId(3)]));
         assert_eq!(listed.keyspace, unnamed(GroupId(7)));
         let unlimited = Bytes::from_static(&[1, 1, 1, b'a', 5, 1]);
         catalogue.load_row(GROUP, 8, &unlimited).expect("a row from before there were limits");

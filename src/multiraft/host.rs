@@ -20,6 +20,7 @@ use super::silence::Silence;
 use super::trim::LogSizes;
 use super::turn::{ApplyJob, BatchId, InstallWanted, LogRead, SoftState, Turn, WalBatch};
 use crate::raft::{Config, Effect, Effects, Folded, Input, Replica};
+use crate::types::map::Map;
 use crate::types::{
     ConfChange, Entry, EntryKind, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term,
 };
@@ -89,10 +90,15 @@ struct Forming {
     /// Something in it is waited for.
     urgent: bool,
     held: Vec<Message>,
-    ends: BTreeMap<GroupId, End>,
-    commits: BTreeMap<GroupId, LogIndex>,
     /// Whose slots know that something of theirs is in it.
-    groups: BTreeSet<GroupId>,
+    parts: BTreeMap<GroupId, Part>,
+}
+
+/// What a batch makes durable of one group.
+#[derive(Clone, Copy, Debug, Default)]
+struct Part {
+    end: Option<End>,
+    commit: LogIndex,
 }
 
 /// The last entry of a group's log as of a batch.
@@ -108,9 +114,7 @@ struct End {
 struct InFlight {
     id: BatchId,
     held: Vec<Message>,
-    ends: BTreeMap<GroupId, End>,
-    commits: BTreeMap<GroupId, LogIndex>,
-    groups: BTreeSet<GroupId>,
+    parts: BTreeMap<GroupId, Part>,
 }
 
 /// See the module's documentation.
@@ -119,7 +123,7 @@ pub struct Host {
     node: NodeId,
     slots: Folding<Slot>,
     /// The groups that do not rest, and for how many ticks each has had no work.
-    awake: BTreeMap<GroupId, u32>,
+    awake: Map<GroupId, u32>,
     pub silence: Silence,
     effects: Effects,
     forming: Forming,
@@ -143,7 +147,7 @@ impl Host {
         Host {
             node,
             slots: Folding::default(),
-            awake: BTreeMap::new(),
+            awake: Map::default(),
             silence: Silence::new(election_ticks),
             effects: Effects::default(),
             forming: Forming::default(),
@@ -167,6 +171,7 @@ impl Host {
             sizes.append(entry.index, entry.cost() as u64);
         }
         self.awake.insert(group, 0);
+        self.stepped.insert(group);
         self.slots.insert(group, Slot::new(boot.hard, Replica::new(config, boot), sizes));
     }
 
@@ -178,7 +183,7 @@ impl Host {
         let slot = self.slots.get_mut(&group).expect("it was added a moment ago");
         slot.forming = true;
         slot.hard_at = Some(self.forming.records.len());
-        self.forming.groups.insert(group);
+        self.forming.parts.entry(group).or_default();
         self.forming.records.push(Record::HardState { group, hard });
         self.forming.records.push(Record::LogStart { group, index, term });
         self.forming.urgent = true;
@@ -193,13 +198,11 @@ impl Host {
         self.turn.forget(group);
         self.awake.remove(&group);
         self.forming.held.retain(|message| message.group != group);
-        self.forming.ends.remove(&group);
-        self.forming.groups.remove(&group);
+        self.forming.parts.remove(&group);
         self.waiting.remove(&group);
         if let Some(batch) = &mut self.in_flight {
             batch.held.retain(|message| message.group != group);
-            batch.ends.remove(&group);
-            batch.groups.remove(&group);
+            batch.parts.remove(&group);
         }
     }
 
@@ -231,7 +234,9 @@ impl Host {
 
     /// The groups that do not rest, ascending.
     pub fn awake(&self) -> Vec<GroupId> {
-        self.awake.keys().copied().collect()
+        let mut awake: Vec<GroupId> = self.awake.keys().copied().collect();
+        awake.sort_unstable();
+        awake
     }
     pub fn awake_count(&self) -> usize {
         self.awake.len()
@@ -260,7 +265,8 @@ impl Host {
 
     /// Folds the replicas that rest, once the disk has all of them. They have `config` in common, save their seeds.
     pub fn fold(&mut self, config: Config) {
-        let config = Arc::new(config);
+        let (config, mut voters) = (Arc::new(config), Arc::default());
+        self.awake.shrink_to(2 * self.awake.len());
         self.slots.fold(|group, slot| {
             let last = slot.replica.last();
             if self.awake.contains_key(&group)
@@ -268,7 +274,7 @@ impl Host {
             {
                 return None;
             }
-            let replica = slot.replica.fold()?;
+            let replica = slot.replica.fold(&mut voters)?;
             let sizes = (!slot.sizes.is_small()).then(|| Box::new(slot.sizes.clone()));
             Some(FoldedSlot { config: config.clone(), replica, sizes })
         });
@@ -308,16 +314,19 @@ impl Host {
             self.wake(group);
         }
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        self.stepped.insert(group);
+        let may_be_routine = matches!(input, Input::Tick | Input::Message(_));
         let mut effects = std::mem::take(&mut self.effects);
         slot.replica.step(input, &mut effects);
+        if !may_be_routine || effects.iter().any(|effect| !matches!(effect, Effect::Send(_))) {
+            self.stepped.insert(group);
+        }
         for effect in effects.drain() {
             self.perform(group, effect);
         }
         self.effects = effects;
     }
 
-    /// Groups that have been stepped since this was last asked.
+    /// Groups that have been stepped since this was last asked, save by ticks and messages that change nothing.
     pub fn take_stepped(&mut self) -> BTreeSet<GroupId> {
         std::mem::take(&mut self.stepped)
     }
@@ -327,20 +336,18 @@ impl Host {
         let batch = self.in_flight.take().expect("a batch is reported persisted once");
         assert_eq!(batch.id, id, "batches are persisted in the order they were yielded");
         self.dropping.take_if(|dropping| *dropping == id);
-        for group in &batch.groups {
+        for (group, part) in &batch.parts {
             let slot = self.slots.get_mut(group).expect("who ends is forgotten here as well");
-            if let Some(commit) = batch.commits.get(group) {
-                slot.durable_commit = slot.durable_commit.max(*commit);
-            }
+            slot.durable_commit = slot.durable_commit.max(part.commit);
             slot.in_flight = false;
             let cut = slot.cut.take();
-            if let Some(end) = batch.ends.get(group) {
+            if let Some(end) = part.end {
                 let kept = cut.map_or(end.index, |cut| cut.min(end.index));
                 slot.durable = slot.durable.max(kept);
             }
         }
-        for (&group, &End { term, index, appended }) in &batch.ends {
-            if appended {
+        for (group, part) in batch.parts {
+            if let Some(End { term, index, appended: true }) = part.end {
                 self.step(group, Input::Persisted { term, index });
             }
         }
@@ -420,7 +427,7 @@ impl Host {
         let forming = std::mem::take(&mut self.forming);
         self.lazy_ticks = 0;
         self.last_batch = BatchId(self.last_batch.0 + 1);
-        for group in &forming.groups {
+        for group in forming.parts.keys() {
             let slot = self.slots.get_mut(group).expect("who ends is forgotten here as well");
             slot.in_flight = slot.forming;
             slot.forming = false;
@@ -429,8 +436,8 @@ impl Host {
             slot.append_at = None;
         }
         let id = self.last_batch;
-        let Forming { records, held, ends, commits, groups, .. } = forming;
-        self.in_flight = Some(InFlight { id, held, ends, commits, groups });
+        let Forming { records, held, parts, .. } = forming;
+        self.in_flight = Some(InFlight { id, held, parts });
         Some(WalBatch { id, batch: Batch { records } })
     }
 
@@ -439,7 +446,7 @@ impl Host {
     fn check(&self) {
         let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
             true => &mut self.slots.unfolded().map(|(group, _)| group),
-            false => &mut self.forming.groups.iter().chain(&self.waiting),
+            false => &mut self.forming.parts.keys().chain(&self.waiting),
         };
         for group in due {
             let slot = &self.slots[group];
@@ -517,8 +524,7 @@ impl Host {
         assert!(hard.term >= before.term, "group {group}: the term falls");
         let promises = (hard.term, hard.vote) != (before.term, before.vote);
         slot.hard = hard;
-        self.forming.groups.insert(group);
-        self.forming.commits.insert(group, hard.commit);
+        self.forming.parts.entry(group).or_default().commit = hard.commit;
         if promises {
             slot.forming = true;
             self.forming.urgent = true;
@@ -546,9 +552,8 @@ impl Host {
         }
         slot.forming = true;
         self.forming.urgent = true;
-        self.forming.groups.insert(group);
-        let continues = self.forming.ends.get(&group).is_some_and(|e| e.index.next() == first);
-        self.forming.ends.insert(group, end);
+        let before = self.forming.parts.entry(group).or_default().end.replace(end);
+        let continues = before.is_some_and(|before| before.index.next() == first);
         if let (true, Some(at)) = (continues, slot.append_at)
             && let Record::Append { entries: before, .. } = &mut self.forming.records[at]
         {
@@ -567,8 +572,8 @@ impl Host {
         slot.append_at = None;
         slot.forming = true;
         self.forming.urgent = true;
-        self.forming.groups.insert(group);
-        self.forming.ends.insert(group, End { term, index, appended: false });
+        let end = End { term, index, appended: false };
+        self.forming.parts.entry(group).or_default().end = Some(end);
         self.forming.records.push(Record::LogStart { group, index, term });
     }
 

@@ -31,7 +31,7 @@ impl GroupMeta {
     /// The state of a group that `node` has just heard of from the catalogue. A voter of its birth
     /// begins at the point where every such voter begins; anybody else has nothing yet.
     pub fn born(listed: &Listed, node: NodeId) -> GroupMeta {
-        if !listed.placement.as_ref().map_or(&listed.born, |it| &it.natives).contains(&node) {
+        if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();
         }
         let birth = (BOOT_INDEX, BOOT_TERM);

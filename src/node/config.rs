@@ -101,9 +101,17 @@ impl CoreConfig {
         let seed = Prng::stream(self.seed ^ group.0.rotate_left(32), "election").next_u64();
         let mut config = raft::Config::new(self.node, group, seed, encode_conf_change);
         config.election_ticks = self.election_ticks;
+        if group != GroupId::ROOT {
+            config.heartbeat_ticks = self.further_heartbeat_ticks();
+        }
         config.pre_vote = self.pre_vote;
         config.bounds = self.bounds;
         config
+    }
+
+    /// Thousands of further groups may be awake: three of their heartbeats in an election timeout will do.
+    pub(super) fn further_heartbeat_ticks(&self) -> u32 {
+        (self.election_ticks / 3).clamp(1, 3)
     }
 
     pub fn election_ms(&self) -> u64 {

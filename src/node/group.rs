@@ -16,6 +16,7 @@ use crate::raft::{self, Role};
 use crate::types::command::AlarmKind;
 use crate::types::{ConfState, GroupId, LogIndex, NodeId};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// One group as the core sees it.
 #[derive(Debug)]
@@ -70,7 +71,7 @@ pub(super) struct Group {
 pub(super) struct Folded {
     soft: SoftState,
     led_since_ms: u64,
-    voters: Box<[NodeId]>,
+    voters: Arc<[NodeId]>,
     state_hash: (LogIndex, u64),
     revision: i64,
     compacted: i64,
@@ -144,7 +145,7 @@ impl Group {
     }
 
     /// Of one that rests; `None` while there is more to know. Older hashes, and when what was told, are forgotten.
-    pub fn fold(&self) -> Option<Folded> {
+    pub fn fold(&self, voters: &mut Arc<[NodeId]>) -> Option<Folded> {
         let is_plain = self.conf.has_only_voters()
             && !self.is_waited_for()
             && self.lessor.is_empty()
@@ -155,7 +156,7 @@ impl Group {
         is_plain.then(|| Folded {
             soft: self.soft,
             led_since_ms: self.led_since_ms,
-            voters: self.conf.voters.as_slice().into(),
+            voters: self.conf.shared_voters(voters),
             state_hash: self.state_hash,
             revision: self.revision,
             compacted: self.compacted,

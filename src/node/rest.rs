@@ -29,10 +29,6 @@ use crate::types::prng::Prng;
 use crate::types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
-/// A follower that has heard nothing for so many ticks misses its leader: more than one heartbeat is away, and
-/// the answer can still come within the shortest election timeout.
-const MISSED_TICKS: u32 = 2;
-
 /// When groups rest, and how they wake.
 #[derive(Clone, Copy, Debug)]
 pub struct Rests {
@@ -74,6 +70,8 @@ impl Core {
         let others = self.root.members.keys().filter(|id| **id != self.config.node);
         let mut pulses: BTreeMap<NodeId, Pulse> =
             others.map(|id| (*id, Pulse::default())).collect();
+        // A heartbeat is overdue, and the answer can still come within the shortest election timeout.
+        let missed_ticks = self.config.further_heartbeat_ticks() + 1;
         for group in self.host.awake().into_iter().filter(|group| *group != GroupId::ROOT) {
             let entry = self.group_mut(group);
             entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
@@ -81,7 +79,7 @@ impl Core {
             if !entry.leads() {
                 let replica = self.host.replica(group).expect("every group has a replica");
                 let is_silent =
-                    replica.leader_silent_ticks().is_none_or(|ticks| ticks >= MISSED_TICKS);
+                    replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
                 if is_silent || entry.deposed_ticks > 0 {
                     pulses.values_mut().for_each(|pulse| pulse.missed.push(group));
                 }
@@ -115,7 +113,10 @@ impl Core {
             }
         }
         for group in missed {
-            let Some(entry) = self.groups.get(&group) else { continue };
+            // One that is awake sends heartbeats. They may only be rarer than the other expects.
+            let Some(entry) = self.groups.get(&group).filter(|_| !self.host.is_awake(group)) else {
+                continue;
+            };
             if entry.soft.leader == from || entry.leads() && entry.conf.members().contains(&from) {
                 self.host.wake(group);
             }
@@ -189,8 +190,9 @@ impl Core {
     /// Twice a second.
     pub(super) fn fold(&mut self) {
         let is_needed = |group| self.host.is_awake(group) || self.timed.contains(&group);
-        self.groups.fold(|group, entry| if is_needed(group) { None } else { entry.fold() });
-        self.host.fold(self.config.of_group(GroupId::ROOT));
+        let voters = &mut Default::default();
+        self.groups.fold(|group, entry| if is_needed(group) { None } else { entry.fold(voters) });
+        self.host.fold(self.config.of_group(GroupId(GroupId::ROOT.0 + 1)));
     }
 
     /// Whether all members have the group's whole log, as far as this one can tell.

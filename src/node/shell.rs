@@ -318,22 +318,21 @@ impl CoreTask {
 
     /// Makes roles, terms and indexes visible to clients' tasks.
     fn show_roles(&self, roles: &[SoftState], stepped: &BTreeSet<GroupId>) {
-        for soft in roles {
-            let Some(shown) = self.ways.shared.standing(soft.group) else { continue };
+        let shared = &self.ways.shared;
+        shared.tell_standings(roles.iter().map(|soft| (soft.group, soft)), |shown, soft| {
             let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
             if before != soft.leader.0 {
                 shown.leader_changes.fetch_add(1, Ordering::Relaxed);
             }
             shown.term.store(soft.term.0, Ordering::Release);
-        }
-        for &group in stepped {
-            let Some(shown) = self.ways.shared.standing(group) else { continue };
+        });
+        shared.tell_standings(stepped.iter().map(|group| (*group, *group)), |shown, group| {
             if let Some(commit) = self.core.commit_index(group) {
                 shown.commit.store(commit.0, Ordering::Relaxed);
             }
             // Written before the state's task can make a change of configuration visible.
             shown.alone.store(self.core.reads_alone(group), Ordering::Release);
-        }
+        });
     }
 }
 

@@ -173,11 +173,20 @@ impl Shared {
         slots
     }
 
-    pub fn standing(&self, group: GroupId) -> Option<Arc<Standing>> {
-        Some(match self.slots.read().get(&group)? {
-            Held::Slot(slot) => slot.standing.clone(),
-            Held::Folded(folded) => folded.standing.clone(),
-        })
+    /// For each of the items whose group is here. One lock for all: a turn may be about thousands.
+    pub fn tell_standings<T>(
+        &self,
+        items: impl Iterator<Item = (GroupId, T)>,
+        mut tell: impl FnMut(&Standing, T),
+    ) {
+        let slots = self.slots.read();
+        for (group, item) in items {
+            match slots.get(&group) {
+                Some(Held::Slot(slot)) => tell(&slot.standing, item),
+                Some(Held::Folded(folded)) => tell(&folded.standing, item),
+                None => {}
+            }
+        }
     }
 
     pub fn figures(&self, group: GroupId) -> Option<Figures> {

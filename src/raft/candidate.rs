@@ -89,12 +89,7 @@ pub fn on_pre_vote(
 /// "yes" it goes as well: whoever would get the vote may still not win under a configuration
 /// that, as the voter knows, is over.
 pub fn tell_commit(common: &Common, to: NodeId, last: LogIndex, fx: &mut Effects) {
-    let index = common.commit().min(last);
-    if let Some(term) = common.log.term(index)
-        && term > Term::ZERO
-    {
-        common.send_in_term(to, Term::ZERO, MessageBody::Committed { index, term }, fx);
-    }
+    common.tell_commit(to, common.commit().min(last), fx);
 }
 
 /// `from` asks for the vote of the current term.

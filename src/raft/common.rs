@@ -205,6 +205,13 @@ impl Common {
         fx.push(Effect::Send(self.message(to, term, body)));
     }
 
+    /// Says that the entry at `index` is committed, which it must be.
+    pub fn tell_commit(&self, to: NodeId, index: LogIndex, fx: &mut Effects) {
+        if let Some(term) = self.log.term(index).filter(|term| *term > Term::ZERO) {
+            self.send_in_term(to, Term::ZERO, MessageBody::Committed { index, term }, fx);
+        }
+    }
+
     /// Speaks once what was handed to the disk so far is durable.
     pub fn send_once_persisted(&self, to: NodeId, body: MessageBody, fx: &mut Effects) {
         fx.push(Effect::SendOncePersisted(self.message(to, self.term(), body)));

@@ -45,7 +45,7 @@ pub struct Leader {
     heartbeat_elapsed: u32,
 }
 
-/// When an append that carries no entries is worth sending.
+/// When a message that carries no entries is worth sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Empty {
     Never,
@@ -85,6 +85,17 @@ impl Leader {
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
         self.replicate_to_all(common, Empty::Never, fx);
+        // As good as a heartbeat to those who have answered all before it. Others' may be stuck in a queue.
+        if self.is_streaming(common) && self.peers.values().all(|peer| peer.window.len() == 1) {
+            self.heartbeat_elapsed = 0;
+        }
+    }
+
+    /// Whether everybody was sent everything, and nothing waits for a heartbeat's answer.
+    fn is_streaming(&self, common: &Common) -> bool {
+        let has_all =
+            |peer: &Progress| peer.mode == Mode::Replicate && peer.next > common.log.last();
+        self.reads.is_empty() && self.peers.values().all(has_all)
     }
 
     pub fn propose(&mut self, common: &mut Common, data: Vec<Bytes>, fx: &mut Effects) {
@@ -194,8 +205,10 @@ impl Leader {
             for peer in self.peers.values_mut() {
                 peer.active = false;
             }
+            // Until they answer, none of them would be chosen for a hand-over.
+            self.heartbeat_elapsed = common.config.heartbeat_ticks;
         }
-        if self.heartbeat_elapsed >= common.config.heartbeat_ticks {
+        if self.heartbeat_elapsed >= common.config.heartbeat_ticks || !self.is_streaming(common) {
             self.heartbeat(common, fx);
         }
         self.leave_joint_if_due(common, fx);

@@ -148,6 +148,8 @@ pub struct Config {
     /// Ticks without a leader before a follower campaigns; the timeout is drawn anew from
     /// `election_ticks..2 * election_ticks` each time.
     pub election_ticks: u32,
+    /// Ticks in which followers that were sent everything hear of their leader once at least. While one
+    /// was not, or a read waits, there is a heartbeat with every tick.
     pub heartbeat_ticks: u32,
     /// Ask "would you vote for me?" before raising the term (thesis 9.6).
     pub pre_vote: bool,
@@ -447,7 +449,6 @@ impl Effects {
     pub fn drain(&mut self) -> std::vec::Drain<'_, Effect> {
         self.0.drain(..)
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn iter(&self) -> std::slice::Iter<'_, Effect> {
         self.0.iter()
     }

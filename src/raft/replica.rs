@@ -19,6 +19,7 @@ use crate::types::{
     ConfChange, ConfState, HardState, LogIndex, Message, MessageBody, NodeId, Term,
 };
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ pub struct Folded {
     hard: HardState,
     start: (LogIndex, Term),
     terms: Box<[(LogIndex, Term)]>,
-    voters: Box<[NodeId]>,
+    voters: Arc<[NodeId]>,
     leader: NodeId,
     election_timeout: u32,
     /// For the timeouts after that one.
@@ -790,7 +791,7 @@ impl Replica {
     }
 
     /// `None` while there is more to know. No tick may come before the next `Input::Wake`.
-    pub fn fold(&self) -> Option<Folded> {
+    pub fn fold(&self, voters: &mut Arc<[NodeId]>) -> Option<Folded> {
         let common = &self.common;
         let is_plain = self.is_quiet(|_| true)
             && common.log.persisted() == common.log.last()
@@ -806,7 +807,7 @@ impl Replica {
             hard: self.hard_state(),
             start: common.log.start(),
             terms: common.log.runs().collect(),
-            voters: common.conf.voters.as_slice().into(),
+            voters: common.conf.shared_voters(voters),
             leader: common.leader,
             election_timeout: common.election_timeout,
             seed: common.config.seed as u32,

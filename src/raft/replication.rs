@@ -57,13 +57,12 @@ impl Leader {
             };
             let was_empty = entries.is_empty();
             let usable_commit = common.commit().min(from.prev());
-            let wanted = match empty {
-                _ if !was_empty => true,
-                Empty::Never => false,
-                Empty::ForCommit => usable_commit > peer.sent_commit,
-                Empty::Always => true,
-            };
-            if wanted {
+            let is_news = empty == Empty::ForCommit && usable_commit > peer.sent_commit;
+            if was_empty && is_news && peer.mode == Mode::Replicate {
+                // An append would be answered, and say nothing new.
+                peer.sent_commit = usable_commit;
+                common.tell_commit(id, usable_commit, fx);
+            } else if !was_empty || is_news || empty == Empty::Always {
                 Leader::send_append(peer, id, common, entries, fx);
             }
             if was_empty {

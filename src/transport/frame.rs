@@ -142,11 +142,14 @@ pub fn decode_greeting(payload: &Bytes) -> Result<Greeting, DecodeError> {
 
 /// Whether a message may overtake entries: small, and elections, commit or reads wait for it.
 /// Appends never overtake each other, not even empty ones: the follower would refuse one whose
-/// predecessor is still after it.
+/// predecessor is still after it. Nor does the news of their commit, which it would ignore.
 pub fn is_urgent(message: &Message) -> bool {
     !matches!(
         message.body,
-        MessageBody::Append { .. } | MessageBody::Propose { .. } | MessageBody::Snapshot { .. }
+        MessageBody::Append { .. }
+            | MessageBody::Committed { .. }
+            | MessageBody::Propose { .. }
+            | MessageBody::Snapshot { .. }
     )
 }
 

@@ -2,6 +2,7 @@
 
 use super::ids::{LogIndex, NodeId, Term};
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// What an entry's data means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -57,6 +58,13 @@ impl ConfState {
         voters.sort_unstable();
         voters.dedup();
         ConfState { voters, ..ConfState::default() }
+    }
+    /// For who keeps the voters of thousands of groups: they are mostly those of the one before, `last`.
+    pub fn shared_voters(&self, last: &mut Arc<[NodeId]>) -> Arc<[NodeId]> {
+        if **last != *self.voters {
+            *last = self.voters.as_slice().into();
+        }
+        last.clone()
     }
     /// Whether it is `of_voters`.
     pub fn has_only_voters(&self) -> bool {

@@ -65,8 +65,8 @@ pub enum MessageBody {
         index: LogIndex,
     },
     TimeoutNow,
-    /// A fact, of no term: this entry is committed. Sent along with the refusal of a vote, to a
-    /// candidate that needs the vote only because it does not know so.
+    /// A fact, of no term, that wants no answer: this entry is committed. A leader says so when it has no entries to
+    /// send; so does who refuses a vote to a candidate that needs it only because it does not know.
     Committed {
         index: LogIndex,
         term: Term,

@@ -42,7 +42,8 @@ pub(super) fn open(
         options,
         segments,
         live,
-        groups,
+        // A map that was filled in order is half empty.
+        groups: groups.into_iter().collect(),
         next_batch,
         unsynced: None,
         spares,

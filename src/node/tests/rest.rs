@@ -1,8 +1,9 @@
 //! Groups that nobody uses.
 
 use super::cluster::{Cluster, group_ids};
+use crate::multiraft::wire::{NodeMessage, Pulse};
 use crate::node::action::Action;
-use crate::types::{Command, GroupId, LeaseId, NodeId, Term};
+use crate::types::{Command, GroupId, Incarnation, LeaseId, NodeId, Term};
 
 const GROUPS: u64 = 12;
 const SOME: GroupId = GroupId(5);
@@ -71,6 +72,22 @@ fn a_follower_that_is_back_before_it_was_missed_causes_no_election() {
     cluster.start(id).unwrap();
     come_to_rest(&mut cluster);
     assert_eq!(term(&cluster, id), before);
+}
+
+#[test]
+fn a_follower_that_expects_more_heartbeats_keeps_nobody_awake() {
+    let mut cluster = resting();
+    let (leader, from) = (cluster.leader(SOME).unwrap(), follower(&cluster));
+    cluster.write(from, SOME, "a", "1").unwrap();
+    for _ in 0..20 {
+        cluster.run(300);
+        if cluster.member(leader).core.is_resting(SOME) {
+            return;
+        }
+        let message = NodeMessage::Pulse(Pulse { missed: vec![SOME], ..Pulse::default() });
+        cluster.tell(leader, Action::Frame { from, incarnation: Incarnation::default(), message });
+    }
+    panic!("it stays awake");
 }
 
 #[test]

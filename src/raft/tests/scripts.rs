@@ -203,6 +203,7 @@ impl Script {
                 "learners" => learners = value.split(',').map(id).collect(),
                 "prevote" => config.pre_vote = value != "off",
                 "quorum" => config.check_quorum = value != "off",
+                "heartbeat" => config.heartbeat_ticks = number(value) as u32,
                 "append" => config.bounds.append_entries_max = number(value) as usize,
                 "inflight" => config.bounds.inflight_appends_max = number(value) as usize,
                 "uncommitted" => config.bounds.uncommitted_bytes_max = number(value) as usize,
