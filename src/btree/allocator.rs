@@ -28,6 +28,8 @@ const INDEX_MAGIC: u8 = 0xd1;
 /// Below a quarter of free pages, holes shorter than this are left to grow: checkpoints write
 /// in long runs. Above it every hole is used, so that the file does not grow for nothing.
 const HOLE_PAGES_MIN: u64 = 8;
+/// The same from so many free pages on, 256 MiB: a quarter of a large file would be moved again to shorten it.
+const HOLES_PAGES_MAX: u64 = 1 << 16;
 /// A free tail is given back from this size on, so that the file's length does not flutter.
 const TAIL_PAGES_MIN: u64 = if cfg!(any(test, fuzzing)) { 4 } else { 256 };
 
@@ -190,7 +192,7 @@ impl Space {
         if self.run_at(self.next, want) == want {
             return self.next;
         }
-        let any = self.packed.is_some() || self.free > self.pages / 4;
+        let any = self.packed.is_some() || self.free > (self.pages / 4).min(HOLES_PAGES_MAX);
         let hole = if any { want } else { want.max(HOLE_PAGES_MIN) };
         let mut page = self.next;
         while page < self.pages {
@@ -544,6 +546,17 @@ impl Drop for Loose {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_file_does_not_grow_while_much_of_it_is_free() {
+        let pages = 16 * HOLES_PAGES_MAX;
+        let mut space = Space::unread(Meta::empty(Default::default(), 1), None, pages);
+        space.source = None;
+        let is_hole = |page| page % 16 == 8 || page % 16 == 9;
+        (0..pages).filter(|page| !is_hole(*page)).for_each(|page| space.set_used(page, true));
+        space.free = pages / 8;
+        assert_eq!((space.allocate(2), space.allocate(2), space.pages()), (8, 24, pages));
+    }
 
     /// The map's own pages may be the only ones beyond what a chunk covers.
     #[test]

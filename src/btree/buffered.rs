@@ -105,12 +105,12 @@ impl Buffered {
         Ok(cursor.next()?.map(|(key, _, _)| key.to_vec()))
     }
 
-    /// Whether every value that waits has a live one to replace. Reads all of the buffer.
+    /// Whether every value that waits is live, and has a live one to replace. Reads all of the buffer.
     pub fn verify(&self) -> Result<(), StorageError> {
         let (mut cursor, mut homes) = (self.buffer.view().cursor_once(), self.tree.view().finder());
         cursor.seek_first()?;
-        while let Some((key, _, _)) = cursor.next()? {
-            self.expect_live(homes.get(&key)?)?;
+        while let Some((key, _, live)) = cursor.next()? {
+            self.expect_live(homes.get(&key)?.filter(|_| live))?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@
 use super::catalogue;
 use super::meta::{META_PAGES, Meta};
 use super::page::{ChildRecord, LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
-use super::{Cursor, Store, StoreOptions, View};
+use super::{Buffered, Cursor, Store, StoreOptions, View};
 use crate::io::mem_disk::{CrashMode, CrashPlan};
 use crate::io::{Disk, File, MemDisk, OpenMode};
 use crate::types::StorageError;
@@ -167,6 +167,13 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     if !report.is_clean() {
         return false;
     }
+    // Any tree may be said to be another's buffer. A store of their own forgets what is changed.
+    let other = Store::open_to_read(Arc::new(disk.clone()), path, OPTIONS).expect("it has opened");
+    for pair in other.trees().windows(2).take(4) {
+        let [tree, buffer] = [pair[0], pair[1]].map(|(group, kind)| other.tree(group, kind));
+        sweep(Buffered::new(tree, buffer));
+    }
+    drop(other);
     let metas = store.group_metas();
     for tree in &mut trees {
         let mut cursor = tree.view().cursor();
@@ -200,6 +207,24 @@ pub fn fuzz_open(data: &[u8]) -> bool {
         store.trees().into_iter().map(|(group, kind)| store.tree(group, kind).len()).collect();
     assert_eq!((found, store.group_metas()), (lens, metas), "a checkpoint was not durable");
     true
+}
+
+/// Overwrites keys until values go home.
+fn sweep(mut both: Buffered) {
+    both.buffer_bytes = 0;
+    walk(&both.view()).expect("verified");
+    let (is_sound, mut cursor) = (both.verify().is_ok(), both.view().cursor());
+    cursor.seek_first().expect("verified");
+    for _ in 0..40 {
+        let Some((key, _, live)) = cursor.next().expect("verified") else { break };
+        if let Err(error) = both.put(&key, Bytes::from_static(b"changed"), true, live) {
+            assert!(!is_sound, "verify has missed that {error}");
+            damage(&error);
+            return;
+        }
+        let found = both.get(&key).expect("verified").expect("it was put");
+        assert!(!is_sound || found.value == "changed", "an older value hides the new one");
+    }
 }
 
 /// Only damage may come of a damaged file.

@@ -72,7 +72,13 @@ fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
         }
         trees.push(loader.finish().expect("healthy"));
     });
+    let buffered = file(1, |_, store, trees| {
+        trees.extend([2, 6].map(|kind| store.tree(GroupId(1), TreeKind(kind))));
+        (0..160).for_each(|n| put(&mut trees[0], n, 60));
+        (0..160).step_by(9).for_each(|n| put(&mut trees[1], n, 20));
+    });
     let mut seeds = vec![
+        ("buffered-resealed", true, fuzz_input(true, &buffered)),
         ("nothing", false, Vec::new()),
         ("empty", true, fuzz_input(false, &empty)),
         ("leaf", true, fuzz_input(false, &leaf)),
