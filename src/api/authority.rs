@@ -1,10 +1,10 @@
 //! Clients whose `:authority` is none: old etcd clients send the whole endpoint
 //! (`http://127.0.0.1:2379`), or a list of them (`#initially=[http://...]`).
 //!
-//! Nobody here looks at it, but h2 ends such a stream with a protocol error, and has no option not to.
+//! h2 ends such a stream with a protocol error, and has no option not to.
 //! So the bytes of a connection pass through here on their way to h2, and a value that is no
 //! authority is overwritten with one, in place: as many bytes, and as many characters, so that the
-//! compression tables of both sides stay alike.
+//! compression tables of both sides stay alike. What it was is kept (`Originals`): it may name a keyspace.
 //!
 //! ```text
 //! preface │ frame head (9) payload │ HEADERS: [pad] [priority] fields... │ ...
@@ -16,6 +16,7 @@
 use http::uri::Authority;
 use std::io;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -28,6 +29,31 @@ const PRIORITY: u8 = 0x20;
 const FRAME_MAX: usize = 16 << 10;
 /// `:authority` in HPACK's static table.
 const AUTHORITY: usize = 1;
+
+/// Values that are mended on one connection; h2 refuses any more.
+const ORIGINALS_MAX: usize = 16;
+
+/// What a connection's mended values have become, and what they were.
+#[derive(Debug, Default)]
+pub struct Originals(Mutex<Vec<(Vec<u8>, Vec<u8>)>>);
+
+impl Originals {
+    /// Mostly none. Two values may have become the same.
+    pub fn of(&self, mended: &str) -> Vec<String> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let same = all.iter().filter(|pair| pair.0 == mended.as_bytes());
+        same.map(|pair| String::from_utf8_lossy(&pair.1).into_owned()).collect()
+    }
+
+    pub(super) fn keep(&self, mended: Vec<u8>, original: Vec<u8>) -> Option<()> {
+        let (mut all, pair) =
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner), (mended, original));
+        if !all.contains(&pair) {
+            (all.len() < ORIGINALS_MAX).then(|| all.push(pair))?;
+        }
+        Some(())
+    }
+}
 
 /// Where in a connection's bytes we are.
 #[derive(Debug, Default)]
@@ -42,7 +68,7 @@ enum Place {
 impl Place {
     /// Mends what is there, and says how many bytes of it may go on; the others wait for the rest of
     /// their frame.
-    fn mend(&mut self, bytes: &mut [u8]) -> usize {
+    fn mend(&mut self, bytes: &mut [u8], originals: &Originals) -> usize {
         let mut at = 0;
         loop {
             match self {
@@ -73,7 +99,7 @@ impl Place {
                         let flags = frame[4];
                         let Some(payload) = frame.get_mut(FRAME_HEAD..end) else { return at };
                         // What cannot be read is h2's to refuse.
-                        let _ = mend_headers(flags, payload);
+                        let _ = mend_headers(flags, payload, originals);
                     }
                     *left = end;
                 }
@@ -83,7 +109,7 @@ impl Place {
 }
 
 /// Finds a literal `:authority`, which stands before all other headers.
-fn mend_headers(flags: u8, payload: &mut [u8]) -> Option<()> {
+fn mend_headers(flags: u8, payload: &mut [u8], originals: &Originals) -> Option<()> {
     let mut at = usize::from(flags & PADDED != 0) + 5 * usize::from(flags & PRIORITY != 0);
     loop {
         let first = *payload.get(at)?;
@@ -106,7 +132,7 @@ fn mend_headers(flags: u8, payload: &mut [u8]) -> Option<()> {
         let length = number(payload, &mut at, 7)?;
         let value = payload.get_mut(at..at.checked_add(length)?)?;
         if name == AUTHORITY {
-            return mend_value(is_huffman, value);
+            return mend_value(is_huffman, value, originals);
         }
         at += length;
     }
@@ -131,18 +157,21 @@ fn number(bytes: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     None
 }
 
-fn mend_value(is_huffman: bool, value: &mut [u8]) -> Option<()> {
-    if !is_huffman {
-        if Authority::try_from(&*value).is_err() {
-            let is_odd = |byte: &u8| !byte.is_ascii_alphanumeric() && *byte != b'.';
-            value.iter_mut().filter(|byte| is_odd(byte)).for_each(|byte| *byte = b'-');
-        }
+fn mend_value(is_huffman: bool, value: &mut [u8], originals: &Originals) -> Option<()> {
+    let (text, bits) = if is_huffman { huffman::decode(value)? } else { (value.to_vec(), 0) };
+    if Authority::try_from(text.as_slice()).is_ok() {
         return Some(());
     }
-    let (text, bits) = huffman::decode(value)?;
-    if Authority::try_from(text.as_slice()).is_err() {
-        huffman::fill(value, text.len(), bits)?;
+    let mut mended = value.to_vec();
+    if is_huffman {
+        huffman::fill(&mut mended, text.len(), bits)?;
+        originals.keep(huffman::decode(&mended)?.0, text)?;
+    } else {
+        let is_odd = |byte: &u8| !byte.is_ascii_alphanumeric() && *byte != b'.';
+        mended.iter_mut().filter(|byte| is_odd(byte)).for_each(|byte| *byte = b'-');
+        originals.keep(mended.clone(), text)?;
     }
+    value.copy_from_slice(&mended);
     Some(())
 }
 
@@ -219,11 +248,12 @@ pub struct Mended<S> {
     /// Read and not handed on: first what may go, then the begin of a frame.
     held: Vec<u8>,
     may_go: usize,
+    originals: Arc<Originals>,
 }
 
 impl<S> Mended<S> {
-    pub fn new(inner: S) -> Mended<S> {
-        Mended { inner, place: Place::default(), held: Vec::new(), may_go: 0 }
+    pub fn new(inner: S, originals: Arc<Originals>) -> Mended<S> {
+        Mended { inner, place: Place::default(), held: Vec::new(), may_go: 0, originals }
     }
 }
 
@@ -248,7 +278,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
                 ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
                 let new = &mut buf.filled_mut()[before..];
                 let count = new.len();
-                let passed = this.place.mend(new);
+                let passed = this.place.mend(new, &this.originals);
                 this.held.extend_from_slice(&new[passed..]);
                 buf.set_filled(before + passed);
                 if passed > 0 || count == 0 {
@@ -263,7 +293,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
             this.may_go = match more.filled().is_empty() {
                 // The end: nothing will complete the frame.
                 true => this.held.len(),
-                false => this.place.mend(&mut this.held),
+                false => this.place.mend(&mut this.held, &this.originals),
             };
         }
     }
@@ -318,7 +348,7 @@ mod tests {
         let (mut place, mut held, mut out) = (Place::default(), Vec::new(), Vec::new());
         for piece in bytes.chunks(size) {
             held.extend_from_slice(piece);
-            let passed = place.mend(&mut held);
+            let passed = place.mend(&mut held, &Originals::default());
             out.extend(held.drain(..passed));
         }
         assert!(held.is_empty());
@@ -367,6 +397,9 @@ mod tests {
         let (found, _) = huffman::decode(&whole[at..at + bad.len()]).expect("still a text");
         assert_eq!(found.len(), text.len());
         Authority::try_from(found.as_slice()).expect("an authority");
+        let originals = Originals::default();
+        Place::default().mend(&mut connection(true, &bad), &originals);
+        assert_eq!(originals.of(&String::from_utf8_lossy(&found)), ["http://127.0.0.1:2379"]);
     }
 
     #[test]

@@ -90,6 +90,7 @@ table! {
     KeyspaceLoading => Unavailable, "quorate: keyspace is being restored";
     BadPiece => InvalidArgument, "quorate: this is not the next piece of a sound snapshot";
     TooManyKeys => ResourceExhausted, "quorate: the keyspace has as many keys as it may";
+    TooManyUsers => ResourceExhausted, "quorate: the keyspace's users and roles take as much as they may";
     TooManyLeases => ResourceExhausted, "quorate: the keyspace has as many leases as it may";
     TooManyWatchers => ResourceExhausted, "quorate: the keyspace has as many watchers as it may";
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached";

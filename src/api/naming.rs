@@ -50,17 +50,22 @@ impl Naming {
             let hosts = headers.get_all(header::HOST).iter().map(text);
             for host in request.uri().authority().map(ToString::to_string).into_iter().chain(hosts)
             {
+                // Old clients say a URL, or a list of endpoints.
+                let said = via.originals.of(&host);
+                let is_between = |c: char| !c.is_ascii_alphanumeric() && !"-._".contains(c);
+                let parts = said.iter().flat_map(|said| said.split(is_between));
+                names.extend(parts.filter_map(|part| self.label(part, &is_member)));
                 // What is no host name must not pass for the default keyspace's.
                 let parsed = host.parse::<Authority>().map_err(|_| {
                     Status::invalid_argument(format!("quorate: {host:?} is no host name"))
                 });
-                if !host.is_empty() {
+                if !host.is_empty() && said.is_empty() {
                     names.extend(self.label(parsed?.host(), &is_member));
                 }
             }
         }
-        let mut names = names.into_iter();
-        let Some(name) = names.next() else { return Ok(self.of_certificate(via)) };
+        let mut names = names.into_iter().chain(self.of_certificate(via));
+        let Some(name) = names.next() else { return Ok(None) };
         match names.find(|other| *other != name) {
             None => Ok(Some(name)),
             Some(other) => Err(Status::permission_denied(format!(
@@ -69,10 +74,18 @@ impl Naming {
         }
     }
 
-    /// The only one in which a certificate for `user@keyspace` is anybody.
+    /// The only one into which a certificate for `user@keyspace` leads, also where another has no users.
     fn of_certificate(&self, via: &Via) -> Option<String> {
         let (_, name) = via.certificate.as_ref()?.0.rsplit_once('@')?;
         (self.domain.is_some() && is_keyspace_name(name)).then(|| name.to_string())
+    }
+
+    /// Whether a member is reached at `url` by the name that would be the keyspace's.
+    pub fn is_taken(&self, keyspace: &str, url: &str) -> bool {
+        let both = self.domain.as_ref().zip(Url::parse(url).ok());
+        both.is_some_and(|(domain, url)| {
+            url.host().eq_ignore_ascii_case(&format!("{keyspace}.{domain}"))
+        })
     }
 
     /// The keyspace that a host name begins with.
@@ -142,14 +155,37 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_speaks_where_nothing_else_does() {
+    fn a_certificate_leads_into_its_keyspace_and_no_other() {
         let of = |host, name: &str| {
             let certificate = Some(crate::api::caller::CertificateName(name.into()));
-            named(host, Via { certificate, ..Via::default() }, None).expect("one sign")
+            named(host, Via { certificate, ..Via::default() }, None)
         };
-        assert_eq!(of("10.0.0.1:1", "root@a").as_deref(), Some("a"));
-        assert_eq!(of("b.kv.example", "root@a").as_deref(), Some("b"));
-        assert_eq!((of("10.0.0.1:1", "root"), of("10.0.0.1:1", "ann@a.example")), (None, None));
+        assert_eq!(of("10.0.0.1:1", "root@a"), Ok(Some("a".into())));
+        for other in ["b.kv.example", "default.kv.example"] {
+            assert_eq!(of(other, "root@a"), Err(tonic::Code::PermissionDenied));
+        }
+        assert_eq!(
+            [of("10.0.0.1:1", "root"), of("10.0.0.1:1", "ann@a.example")],
+            [Ok(None), Ok(None)]
+        );
+    }
+
+    #[test]
+    fn an_old_client_names_its_keyspace_among_its_endpoints() {
+        let of = |said: &str| {
+            let via = Via::default();
+            via.originals.keep("x.kv.example".into(), said.into()).expect("the first");
+            named("x.kv.example", via, None)
+        };
+        for said in ["http://a.kv.example", "#initially=[a.kv.example:1;https://a.m2.kv.example:1]"]
+        {
+            assert_eq!(of(said), Ok(Some("a".into())), "{said}");
+        }
+        assert_eq!(of("#initially=[node1.kv.example:1;10.0.0.1:1]"), Ok(None));
+        assert_eq!(
+            of("#initially=[a.kv.example:1;b.kv.example:1]"),
+            Err(tonic::Code::PermissionDenied)
+        );
     }
 
     #[test]
@@ -190,6 +226,8 @@ mod tests {
             assert_eq!(within(url).as_deref(), told, "{url}");
         }
         assert_eq!(Naming::default().within("a", "http://b:1"), None);
+        let is_taken = |name| naming().is_taken(name, "https://node1.kv.example:2379");
+        assert!(is_taken("node1") && !is_taken("a"));
         assert_eq!(domain(".KV.example."), Ok("kv.example".into()));
         assert!(domain("kv..example").is_err() && domain("").is_err());
     }

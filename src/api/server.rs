@@ -15,7 +15,7 @@
     reason = "the listener is an edge: real sockets and threads are what it is for"
 )]
 
-use super::authority::Mended;
+use super::authority::{Mended, Originals};
 use super::caller::CertificateName;
 use super::intake::Load;
 use super::relay;
@@ -99,6 +99,8 @@ pub struct Via {
     pub certificate: Option<CertificateName>,
     /// Whom the client wanted to reach, by its handshake.
     pub server_name: Option<String>,
+    /// What it has said as `:authority` that was none.
+    pub originals: Arc<Originals>,
     /// Whose port it is, if it is one keyspace's alone.
     pub keyspace: Option<String>,
     /// It is another member's tunnel: each request says how it came there (`relay`).
@@ -424,12 +426,20 @@ impl<A: Answer> Serving<A> {
             let Some(Guest { stream, common_name, server_name }) = guest else { return };
             let is_secure = matches!(stream, Stream::Secure(_));
             let certificate = common_name.map(CertificateName);
-            let load = Arc::default();
-            let via =
-                Via { serves, is_secure, certificate, server_name, keyspace, is_relayed, load };
+            let (load, originals) = Default::default();
+            let via = Via {
+                serves,
+                is_secure,
+                certificate,
+                server_name,
+                originals,
+                keyspace,
+                is_relayed,
+                load,
+            };
+            let io = Mended::new(Counted::new(stream, counters), via.originals.clone());
             let service = TowerToHyperService::new(Answering { answer, via: Arc::new(via) });
-            let io = TokioIo::new(Mended::new(Counted::new(stream, counters)));
-            let mut connection = pin!(builder.serve_connection(io, service));
+            let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
             biased_select! {
                 // How a connection ends is the client's affair: it hears of it itself.
                 _ = connection.as_mut() => return,

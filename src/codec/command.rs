@@ -127,7 +127,7 @@ fn payload_bytes(command: &AnyCommand) -> usize {
     }
 }
 
-fn encode_command(command: &Command, out: &mut BytesMut) {
+pub fn encode_command(command: &Command, out: &mut BytesMut) {
     match command {
         Command::Put(put) => encode_put(put, out),
         Command::DeleteRange(delete) => encode_delete_range(delete, out),

@@ -9,7 +9,7 @@ use super::reading::{RangeRead, Source};
 use super::txn::TxnRead;
 use crate::auth::AuthState;
 use crate::btree::View;
-use crate::types::command::{AlarmKind, Command, RangeRequest, RequestOp, TxnRequest};
+use crate::types::command::{AlarmKind, Command, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use crate::types::reply::RangeReply;
 use crate::types::{ApiError, NodeId, StorageError};
 use std::collections::VecDeque;
@@ -93,6 +93,7 @@ struct Inner {
     compaction_pending: bool,
     loaded: Loaded,
     bytes: u64,
+    meta_bytes: u64,
 }
 
 impl KeyspaceView {
@@ -108,6 +109,7 @@ impl KeyspaceView {
             compaction_pending: keyspace.compaction_pending(),
             loaded: keyspace.loaded(),
             bytes: keyspace.bytes(),
+            meta_bytes: keyspace.meta.bytes(),
         }))
     }
 
@@ -129,6 +131,7 @@ impl KeyspaceView {
             changes: *changes,
             compaction_pending: false,
             bytes: 0,
+            meta_bytes: 0,
         }))
     }
 
@@ -137,24 +140,27 @@ impl KeyspaceView {
         self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !was_made_to_load
     }
 
-    /// Whether the command has a put, in whichever branch, of a key that is not there.
-    pub fn may_add_key(&self, command: &Command) -> Result<bool, StorageError> {
-        let is_new = |key: &[u8]| Ok(!self.reads().by_key.get(key)?.is_some_and(|item| item.live));
-        let mut txns = match command {
-            Command::Put(put) => return is_new(&put.key),
-            Command::Txn(txn) => vec![txn],
-            _ => Vec::new(),
-        };
-        while let Some(txn) = txns.pop() {
-            for op in txn.success.iter().chain(&txn.failure) {
-                match op {
-                    RequestOp::Put(put) if is_new(&put.key)? => return Ok(true),
-                    RequestOp::Txn(nested) => txns.push(nested),
-                    _ => {}
-                }
-            }
+    /// How many keys the command adds at most.
+    pub fn new_keys(&self, command: &Command) -> Result<u64, StorageError> {
+        match command {
+            Command::Put(put) => self.is_new(put).map(u64::from),
+            Command::Txn(txn) => self.new_keys_of(txn),
+            _ => Ok(0),
         }
-        Ok(false)
+    }
+
+    fn new_keys_of(&self, txn: &TxnRequest) -> Result<u64, StorageError> {
+        let new = |op: &RequestOp| match op {
+            RequestOp::Put(put) => self.is_new(put).map(u64::from),
+            RequestOp::Txn(nested) => self.new_keys_of(nested),
+            _ => Ok(0),
+        };
+        let branch = |ops: &[RequestOp]| ops.iter().map(new).sum::<Result<u64, _>>();
+        Ok(branch(&txn.success)?.max(branch(&txn.failure)?))
+    }
+
+    fn is_new(&self, put: &PutRequest) -> Result<bool, StorageError> {
+        Ok(!self.reads().by_key.get(&put.key)?.is_some_and(|item| item.live))
     }
 
     pub(super) fn reads(&self) -> &Reads {
@@ -178,6 +184,10 @@ impl KeyspaceView {
     /// What the keyspace takes of the store, written or not.
     pub fn bytes(&self) -> u64 {
         self.0.bytes
+    }
+    /// Of that, users, roles and alarms.
+    pub fn meta_bytes(&self) -> u64 {
+        self.0.meta_bytes
     }
     /// Whether versions are still there that the compaction is to remove.
     pub fn compaction_pending(&self) -> bool {

@@ -4,17 +4,22 @@
 //! rates and watchers count for each member, and keys and leases are passed by what is on its way, as a quota
 //! is. Who is faster than a rate waits; who would have to wait for long is refused. Where users count, nobody
 //! but they use a rate up. Apart from any limit,
-//! no further keyspace gets more than a quarter of the queues that all share.
+//! no further keyspace gets more than a quarter of the queues that all share, or more than `META_BYTES_MAX` for what
+//! etcd's quota does not count.
 
 use super::handle::NodeHandle;
 use super::shared::lock;
+use crate::codec::command::encode_command;
 use crate::io::{Mono, until};
 use crate::mvcc::quota_cost;
+use crate::types::auth::AuthCommand;
+use crate::types::command::AlarmAction;
 use crate::types::keyspace::{Limit, Limits};
 use crate::types::limits::{
     LONG_READS_MAX, LONG_READS_WAITING_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
 };
 use crate::types::{ApiError, Command};
+use bytes::BytesMut;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,6 +31,9 @@ const BURST: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const PARTS: usize = 4;
 const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / PARTS;
+
+/// Users, roles and alarms: some thousand. Every member has them in its memory as well.
+const META_BYTES_MAX: u64 = 1 << 20;
 
 /// Of a further keyspace. The default one has what the member has.
 #[derive(Debug)]
@@ -147,7 +155,7 @@ impl NodeHandle {
         Some(lock(&share.rates).bytes(now, bytes)).filter(|at| *at > now)
     }
 
-    /// Refuses a key or a lease too many, and waits until the command's bytes may set out.
+    /// Refuses a key, a lease or a user too many, and waits until the command's bytes may set out.
     pub(super) async fn take_share<'a>(
         &self,
         share: &'a Share,
@@ -165,12 +173,22 @@ impl NodeHandle {
         {
             return Err(share.refuse(ApiError::TooManyLeases));
         }
-        if share.is_reached(Limit::Keys, || self.view().live_keys())
-            && self.view().may_add_key(command).map_err(|error| self.read_failed(error.into()))?
-        {
-            return Err(share.refuse(ApiError::TooManyKeys));
+        let limits = lock(&share.rates).limits;
+        if let Some(most) = limits.of(Limit::Keys) {
+            let view = self.view();
+            let new = view.new_keys(command).map_err(|error| self.read_failed(error.into()))?;
+            if new > 0 && view.live_keys() + new > most {
+                return Err(share.refuse(ApiError::TooManyKeys));
+            }
         }
-        let (cost, now) = (quota_cost(command), self.now());
+        let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
+        // What adds no key goes through the log all the same.
+        let is_paced = limits.of(Limit::BytesPerSecond).is_some();
+        if adds_meta || is_paced && matches!(command, Command::Txn(_) | Command::DeleteRange(_)) {
+            let mut encoded = BytesMut::new();
+            encode_command(command, &mut encoded);
+            cost = cost.max(encoded.len() as u64);
+        }
         let too_many = || share.refuse(ApiError::TooManyRequests);
         if cost > 0 {
             let at = lock(&share.rates).write(now, cost).ok_or_else(too_many)?;
@@ -178,13 +196,21 @@ impl NodeHandle {
                 self.sleep_until(at).await;
             }
         }
-        let bytes = cost.min(WRITING_BYTES_MAX as u64) as u32;
-        if let Ok(permit) = share.writing.try_acquire_many(bytes) {
-            return Ok(permit);
+        // Few of those are on their way at once: none is in the view that the next is held against.
+        let bytes = if adds_meta { WRITING_BYTES_MAX / PARTS } else { cost as usize };
+        let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
+        let permit = match share.writing.try_acquire_many(bytes) {
+            Ok(permit) => permit,
+            Err(_) => {
+                let (clock, permit) = (&*self.shared.io.clock, share.writing.acquire_many(bytes));
+                let permit = until(clock, self.now() + WAIT_MAX, permit).await;
+                permit.and_then(Result::ok).ok_or_else(too_many)?
+            }
+        };
+        if adds_meta && self.view().meta_bytes() + cost > META_BYTES_MAX {
+            return Err(share.refuse(ApiError::TooManyUsers));
         }
-        let permit =
-            until(&*self.shared.io.clock, self.now() + WAIT_MAX, share.writing.acquire_many(bytes));
-        permit.await.and_then(Result::ok).ok_or_else(too_many)
+        Ok(permit)
     }
 
     /// Refuses a watcher too many.
@@ -192,6 +218,22 @@ impl NodeHandle {
         let watchers = || lock(&self.slot.watches).watcher_count() as u64;
         let full = self.share().filter(|share| share.is_reached(Limit::Watchers, watchers));
         full.map_or(Ok(()), |share| Err(share.refuse(ApiError::TooManyWatchers)))
+    }
+}
+
+fn adds_meta(command: &Command) -> bool {
+    use AuthCommand::{RoleAdd, RoleGrantPermission, UserAdd, UserChangePassword, UserGrantRole};
+    match command {
+        Command::Alarm(alarm) => alarm.action == AlarmAction::Activate,
+        Command::Auth(auth) => matches!(
+            auth,
+            UserAdd { .. }
+                | UserChangePassword { .. }
+                | UserGrantRole { .. }
+                | RoleAdd { .. }
+                | RoleGrantPermission { .. }
+        ),
+        _ => false,
     }
 }
 

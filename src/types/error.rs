@@ -87,6 +87,7 @@ pub enum ApiError {
     BadPiece,
     TooManyKeys,
     TooManyLeases,
+    TooManyUsers,
     TooManyWatchers,
     /// It is not on this member (any more), and none that has it could be asked.
     KeyspaceElsewhere,

@@ -36,6 +36,7 @@ const ELSEWHERE: &[(ApiError, &str)] = &[
     (ApiError::BadPiece, "tests/it/keyspaces.rs"),
     (ApiError::TooManyKeys, "tests/it/keyspaces.rs"),
     (ApiError::TooManyLeases, "tests/it/keyspaces.rs"),
+    (ApiError::TooManyUsers, "tests/it/keyspaces.rs"),
     (ApiError::TooManyWatchers, "tests/it/keyspaces.rs"),
     (ApiError::KeyspaceElsewhere, "tests/it/placement.rs"),
     (ApiError::KeyspaceEverywhere, "tests/it/placement.rs"),

@@ -210,6 +210,11 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
         std::thread::sleep(Duration::from_millis(200));
     }
 
+    // etcd's quota does not count roles.
+    let role = |n| ctl(member, &["--keyspace=other", "role", "add", &format!("{n}{value}")]);
+    (0..12).map(role).find(|ran| ran.code != 0).expect("an end").fails("take as much as they may");
+    ok(member, &["--keyspace=other", "role", "delete", &format!("0{value}")]);
+
     // The same user with the same password in two keyspaces: a token is good for one.
     for keyspace in ["small", "other"] {
         let at = format!("--keyspace={keyspace}");
@@ -384,6 +389,14 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     }
     ok(member, &["--keyspace=a", "put", "k", &"v".repeat(100_000)]);
     ctl(member, &["--keyspace=a", "put", "l", "v"]).fails("as many keys as it may");
+    ok(member, &["keyspace", "limit", "b", "--keys=2"]);
+    let put = |key| format!(r#"{{"request_put":{{"key":"{key}"}}}}"#);
+    let txn = |keys: [&'static str; 2]| {
+        let txn = format!(r#"{{"success":[{}]}}"#, keys.map(put).join(","));
+        ask(&member.client(), "x\r\nquorate-keyspace: b", "/v3/kv/txn", &txn)
+    };
+    assert!(txn(["bA==", "bQ=="]).1.contains("as many keys as it may"), "l and m, beside k");
+    assert_eq!(txn(["aw==", "bA=="]).0, 200);
     ctl(member, &["--keyspace=a", "lease", "grant", "9"]).fails("as many leases as it may");
 
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };

@@ -2,6 +2,7 @@
 
 mod places;
 
+use super::naming::Naming;
 use super::proto::etcdserverpb::SnapshotResponse;
 use super::proto::quorate as pb;
 use super::proto::quorate::keyspaces_server::Keyspaces;
@@ -28,6 +29,7 @@ const LOOK: Duration = Duration::from_millis(2);
 
 pub struct KeyspacesService {
     pub node: NodeHandle,
+    pub naming: Arc<Naming>,
     pub relay: Arc<Relay>,
 }
 
@@ -85,6 +87,12 @@ impl Keyspaces for KeyspacesService {
     ) -> Result<Response<pb::Keyspace>, Status> {
         let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, copies } =
             request.get_ref().clone();
+        let members = self.node.members();
+        let mut urls = members.iter().flat_map(|member| &member.client_urls);
+        if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
+            let why = format!("quorate: its clients would be in the default keyspace, at {url}");
+            return Err(Status::invalid_argument(why));
+        }
         let command = match to_load {
             _ if copies > 0 => {
                 let away = self.away();

@@ -9,7 +9,7 @@ use super::{Ctl, Done, Failure, auth, snapshot};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate::api::proto::etcdserverpb::{AuthUserAddRequest, MemberListRequest};
+use quorate::api::proto::etcdserverpb::{AuthStatusRequest, AuthUserAddRequest, MemberListRequest};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::KeyspacePhase as Phase;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
@@ -220,6 +220,12 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
     }
     say!("ETCDCTL_USER={ROOT}");
     say!("ETCDCTL_PASSWORD={password}");
+    let status = AuthClient::new(ctl.member().await?).auth_status(AuthStatusRequest {}).await;
+    if status.is_ok_and(|status| !status.get_ref().enabled) {
+        eprintln!(
+            "Warning: the default keyspace has no users: whoever reaches it can export and delete {name}"
+        );
+    }
     Ok(())
 }
 
