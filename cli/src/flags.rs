@@ -153,7 +153,10 @@ pub fn parse(
             }
         };
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
-            typed.problems.push(format!("'{arg}' is not a valid flag"));
+            let is_asked = super::ctl::command().find_subcommand(&arg).is_some();
+            let hint =
+                if is_asked { format!(": is 'quorate ctl {arg}' meant?") } else { String::new() };
+            typed.problems.push(format!("'{arg}' is not a valid flag{hint}"));
             continue;
         };
         let (name, value) = match flag.split_once('=') {

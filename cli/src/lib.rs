@@ -18,6 +18,7 @@ pub mod ctl;
 mod discovery;
 mod doors;
 mod duration;
+mod examples;
 mod file;
 pub mod flags;
 mod go_text;

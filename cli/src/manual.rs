@@ -66,6 +66,14 @@ pub fn write(dir: &Path) -> io::Result<()> {
         }
         clap_mangen::generate_to(command, dir)?;
     }
+    // What follows a command's help is its examples.
+    for page in std::fs::read_dir(dir)? {
+        let page = page?.path();
+        if page.extension().is_some_and(|ending| ending == "1") {
+            let text = std::fs::read_to_string(&page)?;
+            std::fs::write(&page, text.replace(".SH EXTRA\nExamples:\n", ".SH EXAMPLES\n.nf\n"))?;
+        }
+    }
     Ok(())
 }
 
@@ -80,6 +88,7 @@ mod tests {
         let read = |name: &str| std::fs::read_to_string(dir.join(name)).expect(name);
         assert!(read("quorate.1").contains("initial\\-cluster"));
         assert!(read("quoratectl-snapshot-save.1").contains("FILE"));
+        assert!(read("quorateutl-verify.1").contains(".SH EXAMPLES"));
         assert!(read("quorateutl.bash").contains("verify"));
         assert!(read("quorate.fish").contains("quota-backend-bytes"));
         assert!(read("quorate.bash").contains("move-leader"));

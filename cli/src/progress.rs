@@ -70,8 +70,11 @@ impl Progress {
                 if took >= due && shown.is_hidden() {
                     due = took + TELL_EVERY;
                     shown.set_draw_target(ProgressDrawTarget::stderr());
-                    if shown.is_hidden() {
-                        eprintln!("{line}");
+                    match (shown.is_hidden(), tracing::dispatcher::has_been_set()) {
+                        // A server's lines all have one form.
+                        (true, true) => tracing::info!("{line}"),
+                        (true, false) => eprintln!("{line}"),
+                        (false, _) => {}
                     }
                 }
                 shown.set_message(line);

@@ -12,6 +12,7 @@
 //! ```
 
 use super::config::Config;
+use super::progress::Progress;
 use quorate::backup::EtcdDirectory;
 use quorate::io::Io;
 use quorate::node::{RestoreConfig, RestoreError, restore};
@@ -54,6 +55,7 @@ pub fn take_over(config: &Config, io: &Io, is_etcd: bool) -> Result<(), String> 
         io.disk.sync_dir(&config.data_dir).map_err(text)?;
     }
     let mut found = read(io, &converting)?;
+    let _shown = Progress::of_reading("taking over", &converting.join("snap/db"), 1);
     let incarnation = Incarnation(io.entropy.u64() | 1);
     let (cluster, node) = (found.cluster, found.node);
     let mut wanted = RestoreConfig::new(&config.data_dir, found.members, node, incarnation);

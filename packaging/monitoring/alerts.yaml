@@ -15,8 +15,10 @@ groups:
       # What the members say of each other: of one that is gone nobody else may know.
       - alert: QuorateQuorumAtRisk
         expr: |
-          count by (job) (max by (job, Remote) (etcd_network_active_peers{job=~".*(etcd|quorate).*"}) == 0)
-            >= floor(max by (job) (count by (job, instance) (etcd_network_known_peers{job=~".*(etcd|quorate).*"})) / 2)
+          count by (job) (
+            max by (job, Remote) (etcd_network_active_peers{job=~".*(etcd|quorate).*"}) == 0
+              unless on (job, Remote) quorate_member_is_learner == 1
+          ) >= floor((max by (job) (count by (job, instance) (quorate_member_is_learner == 0)) - 1) / 2)
         for: 3m
         labels: { severity: critical }
         annotations: { summary: "{{ $labels.job }}: one more member lost, and nothing can be written" }

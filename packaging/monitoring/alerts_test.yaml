@@ -12,6 +12,12 @@ tests:
       - { series: 'etcd_network_active_peers{job="quorate",instance="b",Local="b",Remote="a"}', values: '1x30' }
       - { series: 'etcd_network_known_peers{job="quorate",instance="b",Local="b",Remote="c"}', values: '1x30' }
       - { series: 'etcd_network_active_peers{job="quorate",instance="b",Local="b",Remote="c"}', values: '1x10 0x20' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="a"}', values: '0x30' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="b"}', values: '0x30' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="c"}', values: '0x30' }
+      # A learner that is away puts no quorum at risk.
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="d"}', values: '1x10' }
+      - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="d"}', values: '0x9 stale' }
       - { series: 'quorate_backup_lag_seconds', values: '2x30' }
       - { series: 'quorate_backup_alive_timestamp_seconds', values: '0x30' }
       - { series: 'etcd_server_has_leader{job="quorate",instance="a"}', values: '1x20 0x10' }

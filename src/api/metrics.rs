@@ -84,6 +84,11 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     let root = node.root();
     if node.is_default() {
         placements(page, node);
+        let name = "quorate_member_is_learner";
+        page.family(name, Type::Gauge, "Whether a member, this one or a peer, has no vote.");
+        for member in root.members.values() {
+            page.value(name, &[("Remote", &member.id.to_string())], u64::from(member.is_learner));
+        }
         let (unfolded, folds) = node.folding();
         page.one(
             "quorate_keyspaces_unfolded",

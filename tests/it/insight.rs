@@ -1,6 +1,6 @@
 //! What the tools and metrics that etcd does not have tell of a member.
 
-use crate::harness::{Cluster, http_get};
+use crate::harness::{Cluster, Member, free_port, http_get};
 use crate::keyspaces::{ctl, ok, tool};
 
 #[test]
@@ -17,6 +17,32 @@ fn history_and_du_tell_what_is_there_in_the_form_that_was_asked_for() {
     let du: serde_json::Value = ok(member, &["du", "-w", "json"]).parse().expect("JSON");
     assert_eq!((&du["bytes"], &du["prefixes"][0]["prefix"]), (&10.into(), &"b".into()));
     assert_eq!(ctl(member, &["history", "a", "-w", "json"]).code, 4);
+}
+
+#[test]
+fn top_and_diagnose_write_nothing_and_see_who_is_away_or_cut_off() {
+    let mut cluster = Cluster::start("diagnose", 3, &[]);
+    let index = |member: &Member| {
+        let told: serde_json::Value =
+            ok(member, &["endpoint", "status", "-w", "json"]).parse().expect("JSON");
+        told[0]["Status"]["raftIndex"].as_u64().expect("a number")
+    };
+    let first = &cluster.members[0];
+    ok(first, &["put", "all", "are there"]);
+    let before = index(first);
+    assert!(ok(first, &["top", "--once", "--interval=10ms"]).contains("leader"));
+    // Members may still be publishing their names; to ask each for its alarms twice would be six entries.
+    assert!(index(first) < before + 6);
+
+    cluster.members[2].kill();
+    let (away, name) = (cluster.members[2].client(), cluster.members[2].name.clone());
+    let top = ok(&cluster.members[0], &["top", "--once", "--interval=10ms"]);
+    assert!(top.lines().any(|line| line.contains(&name) && line.contains("away")), "{top}");
+    cluster.members[2].set_flag("--listen-peer-urls", &format!("http://127.0.0.1:{}", free_port()));
+    cluster.members[2].start();
+    let cut_off = format!("{away} answers, but does not get through to a leader");
+    let says = |_| ctl(&cluster.members[0], &["diagnose"]).stdout.contains(&cut_off);
+    assert!((0..100).any(says));
 }
 
 #[test]

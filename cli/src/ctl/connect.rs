@@ -89,11 +89,13 @@ pub struct Connection {
     /// The certificate to show
     #[arg(long = "cert", global = true, env = "ETCDCTL_CERT", requires = "key_file")]
     pub cert_file: Option<PathBuf>,
+    /// That certificate's private key
     #[arg(long = "key", global = true, env = "ETCDCTL_KEY", requires = "cert_file")]
     pub key_file: Option<PathBuf>,
     /// Name and password, as name:password; asked for when it is a name alone
     #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
     pub user: Option<Secret>,
+    /// The password, where --user is a name alone
     #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     pub password: Option<Secret>,
     /// A token that somebody else has signed, in place of a user
@@ -148,7 +150,8 @@ impl fmt::Debug for Secret {
 }
 
 fn time(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().map(Duration::from_secs);
+    // More could not be added to the clock.
+    let seconds = text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
     let time = seconds.or_else(|| nanos(text).map(Duration::from_nanos));
     time.ok_or_else(|| "say 5s, 1m or 500ms".to_string())
 }
@@ -251,6 +254,11 @@ impl Connection {
         self.first_of(&[endpoint.to_string()], Some(self.command_timeout)).await
     }
 
+    /// The same with one attempt: for who wants to know how things are now.
+    pub async fn channel_now(&self, endpoint: &str) -> Result<Asker, Failure> {
+        self.first_until(&[endpoint.to_string()], Some(self.command_timeout), Instant::now()).await
+    }
+
     /// Some member, for answers that come within the command's time.
     pub async fn any(&self) -> Result<Asker, Failure> {
         self.first_of(&self.all().await?, Some(self.command_timeout)).await
@@ -273,7 +281,15 @@ impl Connection {
         endpoints: &[String],
         answers_within: Option<Duration>,
     ) -> Result<Asker, Failure> {
-        let until = Instant::now() + self.command_timeout;
+        self.first_until(endpoints, answers_within, Instant::now() + self.command_timeout).await
+    }
+
+    async fn first_until(
+        &self,
+        endpoints: &[String],
+        answers_within: Option<Duration>,
+        until: Instant,
+    ) -> Result<Asker, Failure> {
         loop {
             let mut attempts = JoinSet::new();
             for endpoint in endpoints {

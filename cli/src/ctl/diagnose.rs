@@ -1,6 +1,5 @@
 //! `diagnose`: what is wrong with a cluster on one page, each with what helps.
 
-use super::endpoints::alarm_name;
 use super::page::Answer as _;
 use super::survey::Survey;
 use super::{Ctl, Done, Failure};
@@ -34,9 +33,17 @@ impl Diagnose {
             writeln!(page, "* {what}\n  {help}").expect("memory takes it");
         }
         let members = survey.endpoints.len();
-        match found.len() {
-            0 => say!("{members} members, all is well"),
+        match (found.len(), members) {
+            (0, 1) => say!("1 member, all is well"),
+            (0, _) => say!("{members} members, all is well"),
             _ => say!("{}", page.trim_end()),
+        }
+        for told in survey.endpoints.iter().filter(|it| it.status.is_ok() && it.metrics.is_empty())
+        {
+            say!(
+                "({} shows no /metrics: its disk and its keyspaces were not looked at)",
+                told.endpoint
+            );
         }
         if let Some(file) = &self.report {
             let out = std::fs::File::create(file)?;
@@ -64,11 +71,18 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
         || survey.endpoints.iter().filter_map(|told| Some((told, told.status.as_ref().ok()?)));
 
     for told in &survey.endpoints {
-        if let Err(why) = &told.status {
-            say(
+        let of_users =
+            ["user name is empty", "authentication failed", "permission denied", "auth token"];
+        match &told.status {
+            Err(why) if of_users.iter().any(|text| why.contains(text)) => say(
+                format!("{} does not let you in: {why}", told.endpoint),
+                "users are switched on: ask as one that has the role root, with --user",
+            ),
+            Err(why) => say(
                 format!("{} does not answer: {why}", told.endpoint),
                 "look whether it is reached from here, whether its process runs, and what its log says last",
-            );
+            ),
+            Ok(_) => {}
         }
     }
     let voters = survey.members.iter().filter(|member| !member.is_learner).count();
@@ -97,6 +111,14 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
             "a majority must be up and reach each other at their peer URLs",
         );
     }
+    for (told, status) in answers().filter(|_| is_led) {
+        if status.leader == 0 || !status.is_learner && told.read.is_none() {
+            say(
+                format!("{} answers, but does not get through to a leader", told.endpoint),
+                "the others must reach it at its peer URL, and it them; its log says whom it misses",
+            );
+        }
+    }
     let versions: BTreeSet<&str> = answers().map(|(_, status)| status.version.as_str()).collect();
     if versions.len() > 1 {
         let versions: Vec<&str> = versions.into_iter().collect();
@@ -120,12 +142,9 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
             "add one, or remove one",
         );
     }
-    let alarms: BTreeSet<(u64, String)> = answers()
-        .flat_map(|(told, _)| &told.alarms)
-        .map(|alarm| (alarm.member_id, alarm_name(alarm.alarm)))
-        .collect();
+    let alarms: BTreeSet<(u64, &str)> = answers().flat_map(|(told, _)| told.alarms()).collect();
     for (member, alarm) in alarms {
-        match alarm.as_str() {
+        match alarm {
             "NOSPACE" => say(
                 format!("member {member:x} is full: writes are refused"),
                 "`compaction REVISION`, `defrag`, `alarm disarm`; `du` says what takes the space",
@@ -190,7 +209,12 @@ mod tests {
     fn told(cluster_id: u64, status: pb::StatusResponse) -> Told {
         let header = Some(pb::ResponseHeader { cluster_id, member_id: 1, ..Default::default() });
         let status = Ok(pb::StatusResponse { header, ..status });
-        Told { endpoint: "a:1".into(), status, alarms: Vec::new(), metrics: String::new() }
+        Told {
+            endpoint: "a:1".into(),
+            status,
+            read: Some(Default::default()),
+            metrics: String::new(),
+        }
     }
 
     #[test]
@@ -203,6 +227,14 @@ mod tests {
         };
         let status = || pb::StatusResponse { leader: 1, ..Default::default() };
         assert_eq!(findings(&well(vec![told(7, status())])), []);
+        let only = |second| findings(&well(vec![told(7, status()), second])).remove(0).0;
+        let cut_off = "a:1 answers, but does not get through to a leader";
+        assert_eq!(only(Told { read: None, ..told(7, status()) }), cut_off);
+        let errors = vec!["memberID:26 alarm:NOSPACE ".to_string()];
+        let full = told(7, pb::StatusResponse { errors, ..status() });
+        assert_eq!(only(full), "member 1a is full: writes are refused");
+        let refused = Err("etcdserver: user name is empty".to_string());
+        assert!(only(Told { status: refused, ..told(7, status()) }).contains("let you in"));
         let mut survey = well(vec![
             told(7, status()),
             told(8, pb::StatusResponse { db_size_in_use: 9, db_size_quota: 10, ..status() }),
@@ -212,7 +244,7 @@ mod tests {
         let dead = |endpoint: &str| Told {
             endpoint: endpoint.into(),
             status: away.clone(),
-            alarms: Vec::new(),
+            read: None,
             metrics: String::new(),
         };
         survey.endpoints.extend([dead("b:1"), dead("c:1")]);

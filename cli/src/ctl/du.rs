@@ -2,9 +2,9 @@
 
 use super::keys::Pages;
 use super::page::Format;
-use super::{Ctl, Done};
+use super::{Ctl, Done, Typing};
+use crate::go_text;
 use crate::print::{human_bytes, table};
-use crate::progress::Progress;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub struct Du {
     /// Only keys that begin with this
     #[arg(default_value = "", hide_default_value = true)]
-    prefix: String,
+    prefix: Typing,
     /// What divides keys into parts
     #[arg(long, default_value = "/")]
     delimiter: char,
@@ -37,20 +37,17 @@ impl Du {
         if !is_json {
             ctl.format.check_text()?;
         }
-        let mut by_name: BTreeMap<String, Used> = BTreeMap::new();
-        let (mut pages, mut progress) = (Pages::new(ctl, &self.prefix).await?, None);
+        let mut by_name: BTreeMap<Vec<u8>, Used> = BTreeMap::new();
+        let mut pages = Pages::new(ctl, "du", self.prefix.clone()).await?;
         while let Some(page) = pages.next().await? {
-            let all = page.count.unsigned_abs();
-            let progress = progress.get_or_insert_with(|| Progress::of_steps("du", all));
-            progress.add(page.kvs.len() as u64);
             for kv in &page.kvs {
-                let used = by_name.entry(self.name(&kv.key)).or_default();
+                let used = by_name.entry(self.name(&kv.key).to_vec()).or_default();
                 used.keys += 1;
                 used.bytes += (kv.key.len() + kv.value.len()) as u64;
             }
         }
-        drop(progress);
-        let mut all: Vec<(String, Used)> = by_name.into_iter().collect();
+        let mut all: Vec<(String, Used)> =
+            by_name.into_iter().map(|(name, used)| (shown(&name, ctl.hex), used)).collect();
         all.sort_by_key(|(_, used)| std::cmp::Reverse(used.bytes));
         let total = all.iter().fold(Used::default(), |sum, (_, used)| Used {
             keys: sum.keys + used.keys,
@@ -84,19 +81,23 @@ impl Du {
     }
 
     /// What a key is counted under: its first parts, or itself if it has no more.
-    fn name(&self, key: &[u8]) -> String {
-        let key = String::from_utf8_lossy(key);
-        let rest = key.strip_prefix(&self.prefix).unwrap_or(&key);
+    fn name<'a>(&self, key: &'a [u8]) -> &'a [u8] {
+        let delimiter = self.delimiter.to_string().into_bytes();
         // A delimiter in front begins the first part.
-        let skipped = usize::from(rest.starts_with(self.delimiter));
-        let end = rest.match_indices(self.delimiter).nth(self.depth.max(1) - 1 + skipped);
-        match end {
-            Some((at, _)) => {
-                key[..key.len() - rest.len() + at + self.delimiter.len_utf8()].to_string()
-            }
-            None => key.into_owned(),
-        }
+        let ends =
+            (self.prefix.0.len() + 1..key.len()).filter(|at| key[*at..].starts_with(&delimiter));
+        let end = ends.map(|at| at + delimiter.len()).nth(self.depth.max(1) - 1);
+        &key[..end.unwrap_or(key.len())]
     }
+}
+
+/// Whoever writes keys does not write to the terminal of who looks at them.
+fn shown(name: &[u8], is_hex: bool) -> String {
+    if is_hex {
+        return name.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+    }
+    let quoted = go_text::quote(name);
+    if quoted.len() == name.len() + 2 { quoted[1..=name.len()].to_string() } else { quoted }
 }
 
 #[cfg(test)]
@@ -105,11 +106,15 @@ mod tests {
 
     #[test]
     fn keys_are_counted_by_their_first_parts() {
-        let du = |prefix: &str, depth| Du { prefix: prefix.into(), delimiter: '/', depth, top: 1 };
-        assert_eq!(du("", 2).name(b"/registry/pods/default/a"), "/registry/pods/");
-        assert_eq!(du("/registry/", 1).name(b"/registry/pods/default/a"), "/registry/pods/");
-        assert_eq!(du("", 2).name(b"a/b/c"), "a/b/");
-        assert_eq!(du("", 2).name(b"a/b"), "a/b");
-        assert_eq!(du("a", 1).name(b"abc"), "abc");
+        let name = |prefix: &str, depth, key: &str| {
+            let du = Du { prefix: prefix.to_string().into(), delimiter: '/', depth, top: 1 };
+            shown(du.name(key.as_bytes()), false)
+        };
+        assert_eq!(name("", 2, "/registry/pods/default/a"), "/registry/pods/");
+        assert_eq!(name("/registry/", 1, "/registry/pods/default/a"), "/registry/pods/");
+        assert_eq!(name("", 2, "a/b/c"), "a/b/");
+        assert_eq!(name("", 2, "a/ä"), "a/ä");
+        assert_eq!(name("a", 1, "abc"), "abc");
+        assert_eq!(name("", 1, "\x1b[2J\n"), r#""\x1b[2J\n""#);
     }
 }

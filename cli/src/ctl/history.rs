@@ -1,7 +1,7 @@
 //! `history`: everything that has happened to a key and is not forgotten yet.
 
 use super::watch::{Watches, kind};
-use super::{Ctl, Done, Failure};
+use super::{Ctl, Done, Failure, Typing};
 use crate::go_text;
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
@@ -18,7 +18,7 @@ const SHOWN_BYTES: usize = 60;
 #[derive(Args)]
 pub struct History {
     #[arg(value_name = "KEY")]
-    key: String,
+    key: Typing,
     /// Values in full
     #[arg(long)]
     full: bool,
@@ -26,9 +26,12 @@ pub struct History {
 
 impl History {
     pub async fn run(&self, ctl: &Ctl) -> Done {
-        let mut watches = Watches::new(ctl);
+        if self.key.0.is_empty() {
+            return Err(Failure::usage("history needs a key"));
+        }
+        let (mut watches, mut is_known) = (Watches::new(ctl), false);
         let from = |start_revision| pb::WatchCreateRequest {
-            key: self.key.clone().into(),
+            key: self.key.0.clone().into(),
             start_revision,
             ..Default::default()
         };
@@ -45,9 +48,10 @@ impl History {
                     continue;
                 },
             };
+            is_known |= told.compact_revision > 0 || !told.events.is_empty();
             if told.compact_revision > 0 {
                 say!("revisions before {} are compacted", told.compact_revision);
-                let (key, revision) = (self.key.clone().into(), told.compact_revision);
+                let (key, revision) = (self.key.0.clone().into(), told.compact_revision);
                 let then = pb::RangeRequest { key, revision, ..Default::default() };
                 let then =
                     ctl.ask(then, async |kv, asked| kv.range(asked).await).await?.into_inner();
@@ -60,7 +64,9 @@ impl History {
             } else if told.canceled {
                 return Err(Failure::new(1, told.cancel_reason));
             } else if told.events.is_empty() {
-                return Ok(());
+                return is_known
+                    .then_some(())
+                    .ok_or(Failure::new(1, "there has never been such a key"));
             }
             for event in &told.events {
                 let kv = event.kv.clone().unwrap_or_default();

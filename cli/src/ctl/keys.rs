@@ -4,6 +4,7 @@ use super::kubernetes::Form;
 use super::page::Forms;
 use super::{Asker, Ctl, Done, Failure, Typing, UNSUPPORTED, lease_id, number, prefix_end};
 use crate::go_text;
+use crate::progress::Progress;
 use bytes::Bytes;
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
@@ -322,21 +323,33 @@ pub struct Pages {
     next: Option<pb::RangeRequest>,
     /// 0 before the first page.
     pub revision: i64,
+    /// Until the last page has been dealt with.
+    progress: Option<Progress>,
 }
 
 /// Keys on a page.
 const PAGE: i64 = 1_000;
 
 impl Pages {
-    pub async fn new(ctl: &Ctl, prefix: &str) -> Result<Pages, Failure> {
-        let (key, range_end) = range(&[prefix.to_string().into()], true, false)?;
+    pub async fn new(ctl: &Ctl, what: &'static str, prefix: Typing) -> Result<Pages, Failure> {
+        let (key, range_end) = range(&[prefix], true, false)?;
         let next = Some(pb::RangeRequest { key, range_end, limit: PAGE, ..Default::default() });
-        Ok(Pages { client: ctl.kv().await?, next, revision: 0 })
+        Ok(Pages {
+            client: ctl.kv().await?,
+            next,
+            revision: 0,
+            progress: Some(Progress::of_steps(what, 0)),
+        })
     }
 
     pub async fn next(&mut self) -> Result<Option<pb::RangeResponse>, Failure> {
-        let Some(request) = self.next.take() else { return Ok(None) };
+        let (Some(request), Some(progress)) = (self.next.take(), &mut self.progress) else {
+            self.progress = None;
+            return Ok(None);
+        };
         let page = self.client.range(request.clone()).await?.into_inner();
+        progress.set_left(page.count.unsigned_abs());
+        progress.add(page.kvs.len() as u64);
         if self.revision == 0 {
             self.revision = page.header.unwrap_or_default().revision;
         }

@@ -3,7 +3,7 @@
 //! `kubernetes/schema.json.gz` has the fields of Kubernetes' types; tests/kubernetes/schema makes it, and the
 //! vectors of the test below, from Kubernetes itself. Fields that are younger than it are left out.
 
-use super::Done;
+use super::{Done, Failure};
 use base64::Engine as _;
 use clap::ValueEnum;
 use flate2::read::GzDecoder;
@@ -45,26 +45,57 @@ static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
 });
 
 impl Form {
+    /// One that cannot be read is named, and the others are printed all the same.
     pub fn print(self, kvs: &[KeyValue]) -> Done {
+        let mut outcome = Ok(());
         for kv in kvs {
-            let key = String::from_utf8_lossy(&kv.key);
-            let mut value = read(&kv.value, kv.mod_revision)
-                .map_err(|why| format!("{}: {why}", key.escape_debug()))?;
-            if self == Form::Json {
-                say!("{value:#}");
-                continue;
-            }
-            if self == Form::Kubernetes {
-                let object = value.as_object_mut().filter(|object| object.contains_key("kind"));
-                let object = object.ok_or_else(|| format!("{}: no object", key.escape_debug()))?;
-                object.remove("status");
-                if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
-                    metadata.retain(|name, _| !ADDED.contains(&name.as_str()));
+            let key = String::from_utf8_lossy(&kv.key).escape_debug().to_string();
+            match self.text(kv) {
+                Ok(text) if self == Form::Json => say!("{text}"),
+                Ok(text) => say!("--- # {key}\n{text}"),
+                Err(why) => {
+                    eprintln!("Error: {key}: {why}");
+                    outcome = Err(Failure::silent(1));
                 }
             }
-            say!("--- # {}\n{}", key.escape_debug(), yaml_text(&value));
         }
-        Ok(())
+        outcome
+    }
+
+    fn text(self, kv: &KeyValue) -> Result<String, &'static str> {
+        let mut value = read(&kv.value, kv.mod_revision)?;
+        if self == Form::Kubernetes {
+            let object = value.as_object_mut().filter(|object| object.contains_key("kind"));
+            let object = object.ok_or("no object")?;
+            object.remove("status");
+            if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+                metadata.retain(|name, _| !ADDED.contains(&name.as_str()));
+            }
+        }
+        let text = match (self, std::str::from_utf8(&kv.value)) {
+            // JSON is YAML as well.
+            (Form::Json | Form::Yaml, Ok(json)) if is_rounded(&value) => json.trim().to_string(),
+            (Form::Json, _) => format!("{value:#}"),
+            _ => yaml_text(&value),
+        };
+        // JSON leaves these as they are, and terminals act on them. They only stand in quotes.
+        let escaped = |c: char| match c {
+            '\x7f'..='\u{9f}' => format!("\\u{:04x}", c as u32),
+            c => c.to_string(),
+        };
+        Ok(text.chars().map(escaped).collect())
+    }
+}
+
+/// Whether it has a whole number too long to have been read exactly.
+fn is_rounded(value: &Value) -> bool {
+    match value {
+        Value::Number(number) => {
+            number.is_f64() && number.as_f64().is_some_and(|it| it.abs() > 9e18)
+        }
+        Value::Array(all) => all.iter().any(is_rounded),
+        Value::Object(all) => all.values().any(is_rounded),
+        _ => false,
     }
 }
 
@@ -238,14 +269,15 @@ fn yaml(value: &Value) -> Yaml {
         // Older readers take `1_000` and `0b11` for numbers: what begins like one is written in quotes, which
         // the emitter leaves as they are.
         Value::String(text)
-            if text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) =>
+            if text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
+                || text.contains(char::is_control) =>
         {
             Yaml::Real(value.to_string())
         }
         Value::String(text) => Yaml::String(text.clone()),
         Value::Array(all) => Yaml::Array(all.iter().map(yaml).collect()),
         Value::Object(all) => {
-            let pair = |(name, value): (&String, &Value)| (Yaml::String(name.clone()), yaml(value));
+            let pair = |(name, value): (&String, &Value)| (yaml(&name[..].into()), yaml(value));
             Yaml::Hash(all.iter().map(pair).collect())
         }
     }
@@ -310,5 +342,16 @@ mod tests {
             assert_eq!(read_again(&Value::from(text)), text);
         }
         assert_eq!(yaml_text(&serde_json::json!({ "a": "1_000" })), "a: \"1_000\"");
+        assert_eq!(yaml_text(&serde_json::json!({ "1_000": "a" })), "\"1_000\": a");
+        for form in [Form::Json, Form::Yaml] {
+            let text = |value: &'static str| {
+                form.text(&KeyValue { value: value.into(), ..Default::default() })
+            };
+            assert_eq!(
+                text("[12345678901234567890123]").expect("JSON"),
+                "[12345678901234567890123]"
+            );
+            assert_eq!(text("a\u{9b}2J").expect("text"), r#""a\u009b2J""#);
+        }
     }
 }

@@ -3,6 +3,7 @@
 use super::endpoints::alarm_name;
 use super::page::Forms;
 use super::{Asker, Ctl, Done, Failure};
+use crate::progress::Progress;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -79,7 +80,7 @@ impl Defrag {
     pub async fn run(&self, ctl: &Ctl) -> Done {
         let mut code = 0;
         for endpoint in ctl.endpoints(self.cluster).await? {
-            let begun = Instant::now();
+            let (begun, progress) = (Instant::now(), Progress::of_steps("defrag", 0));
             let done = match ctl.connection.channel(&endpoint).await {
                 Ok(member) => MaintenanceClient::new(member)
                     .defragment(pb::DefragmentRequest {})
@@ -88,6 +89,7 @@ impl Defrag {
                 Err(failure) => Err(failure),
             };
             let took = begun.elapsed();
+            drop(progress);
             match done {
                 Ok(_) => say!("Finished defragmenting etcd member[{endpoint}]. took {took:?}"),
                 Err(Failure { text, .. }) => {

@@ -108,7 +108,7 @@ impl MakeMirror {
 
     /// Everything as it is at one revision, which is returned.
     async fn copy_all(&self, ctl: &Ctl, mirror: &mut Mirror<'_>) -> Result<i64, Failure> {
-        let mut pages = Pages::new(ctl, &self.prefix).await?;
+        let mut pages = Pages::new(ctl, "make-mirror", self.prefix.clone().into()).await?;
         while let Some(page) = pages.next().await? {
             let (mut some, mut bytes) = (Vec::new(), 0);
             for kv in page.kvs {

@@ -33,8 +33,9 @@ mod top;
 mod txn;
 mod watch;
 
-use super::Exit;
+use super::{Exit, examples};
 use clap::builder::{BoolishValueParser, Resettable};
+use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connect::{Asker, Connection};
 use page::{Answer, Format, Forms};
@@ -62,10 +63,6 @@ Examples:
   quoratectl snapshot save backup.db
 
 Every global option can also be given as a variable: ETCDCTL_ENDPOINTS, ETCDCTL_USER, ...";
-
-macro_rules! examples {
-    ($($line:literal),*) => { concat!("Examples:", $("\n  quoratectl ", $line),*) };
-}
 
 #[derive(Parser)]
 #[command(name = "quoratectl", about = "Asks a quorate or etcd cluster", after_help = EXAMPLES)]
@@ -98,29 +95,22 @@ struct Ctl {
 #[derive(Subcommand)]
 enum Command {
     /// Print a key, or the keys in [KEY, END)
-    #[command(after_help = examples!("get config/ --prefix --keys-only", "get greeting --rev=7"))]
     Get(keys::Get),
     /// Write a value
-    #[command(after_help = examples!("put greeting hello", "put config/app < app.json"))]
     Put(keys::Put),
     /// Delete a key, or the keys in [KEY, END), and print how many there were
-    #[command(after_help = examples!("del config/ --prefix"))]
     Del(keys::Del),
     /// Read conditions and requests from standard input, and do them all at once
-    #[command(after_help = examples!("txn --interactive"))]
     Txn(txn::Txn),
     /// Forget all revisions before one
     Compaction(keys::Compaction),
     /// Print what happens to a key, or to the keys in [KEY, END)
-    #[command(after_help = examples!("watch config/ --prefix --rev=7", "watch greeting -- ./reload.sh"))]
     Watch(watch::Watch),
     /// Keys that end by themselves
     #[command(subcommand)]
-    #[command(after_help = examples!("lease grant 60"))]
     Lease(leases::Lease),
     /// Who is in the cluster
     #[command(subcommand)]
-    #[command(after_help = examples!("member add m4 --learner --peer-urls=https://10.0.0.4:2380"))]
     Member(members::Member),
     /// Let another member lead
     MoveLeader(members::MoveLeader),
@@ -136,7 +126,6 @@ enum Command {
     Downgrade(maintenance::Downgrade),
     /// Backups
     #[command(subcommand)]
-    #[command(after_help = examples!("snapshot save backup.db"))]
     Snapshot(snapshot::Snapshot),
     /// Whether users have to sign in
     #[command(subcommand)]
@@ -146,10 +135,8 @@ enum Command {
     User(auth::User),
     /// What users may do
     #[command(subcommand)]
-    #[command(after_help = examples!("role grant-permission app readwrite config/ --prefix"))]
     Role(auth::Role),
     /// Hold a lock until interrupted, or while a command runs
-    #[command(after_help = examples!("lock nightly -- ./job.sh"))]
     Lock(locks::Lock),
     /// Take part in an election, or look on
     Elect(locks::Elect),
@@ -245,12 +232,12 @@ pub(super) fn text(status: Status) -> String {
 /// Runs the command line (program name first) and says how the process should end.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quoratectl");
-    let typed: Typed = match parse(args) {
+    let typed: Typed = match read(command(), args) {
         Ok(typed) => typed,
-        // Help comes this way too.
-        Err(error) if !error.use_stderr() => return Exit::print(error.to_string()),
-        Err(error) => return Exit::fail(1, error.to_string()),
+        Err(exit) => return exit,
     };
+    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    unknown_variables(variables).iter().for_each(|line| eprintln!("{line}"));
     match typed.run(&version) {
         Ok(()) => Exit::print(""),
         Err(Failure { code, text }) if text.is_empty() => Exit::fail(code, ""),
@@ -260,11 +247,60 @@ pub fn run(args: Vec<OsString>) -> Exit {
 
 /// For its manual.
 pub fn command() -> clap::Command {
-    Typed::command()
+    examples::added(Typed::command(), examples::CTL)
 }
 
-/// Reads a command line. As Go's flags do, a switch takes a value if it is given one: `--prefix=false`.
-pub(super) fn parse<T: CommandFactory + FromArgMatches>(
+/// A warning for each variable that looks as if it were meant for this tool, and is not read.
+fn unknown_variables(set: impl Iterator<Item = String>) -> Vec<String> {
+    let command = Typed::command();
+    let known = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
+    let known: Vec<&str> =
+        known.chain(["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"]).collect();
+    let unknown = set.filter(|name| name.starts_with("ETCDCTL_") && !known.contains(&&name[..]));
+    let warning = |name: String| {
+        format!("Warning: {name} is not read{}", meant(&name, known.iter().copied()))
+    };
+    unknown.map(warning).collect()
+}
+
+/// The end of a sentence about a word that is not known.
+fn meant<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
+    let nearest = known.map(|one| (strsim::damerau_levenshtein(typed, one), one)).min();
+    let near = nearest.filter(|(distance, _)| *distance <= 2);
+    near.map_or(String::new(), |(_, one)| format!(": did you mean {one}?"))
+}
+
+/// What a tool was asked for; or its help, or what is wrong with the line.
+pub(super) fn read<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) -> Result<T, Exit> {
+    parse_as(tool.clone(), &args).map_err(|error| match error.get(ContextKind::InvalidSubcommand) {
+        // As in etcd's tools, a command without the word that has to follow is a question.
+        _ if !error.use_stderr()
+            || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand =>
+        {
+            Exit::print(error.to_string())
+        }
+        Some(typed) if error.kind() == ErrorKind::InvalidSubcommand => {
+            let words = || args.iter().filter_map(|word| word.to_str());
+            let at = words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
+            let (typed, known) =
+                (typed.to_string(), at.get_subcommands().map(|one| one.get_name()));
+            let (name, meant) = (at.get_name(), meant(&typed, known));
+            Exit::fail(1, format!("Error: unknown command {typed:?} for {name:?}{meant}\n"))
+        }
+        _ => Exit::fail(1, error.to_string()),
+    })
+}
+
+/// Reads a line that is typed within a command.
+fn parse<T: CommandFactory + FromArgMatches>(
+    args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+) -> Result<T, clap::Error> {
+    parse_as(T::command(), args)
+}
+
+/// As Go's flags do, a switch takes a value if it is given one: `--prefix=false`.
+fn parse_as<T: FromArgMatches>(
+    command: clap::Command,
     args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
 ) -> Result<T, clap::Error> {
     fn with_values(command: clap::Command) -> clap::Command {
@@ -291,7 +327,7 @@ pub(super) fn parse<T: CommandFactory + FromArgMatches>(
         });
         names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
     }
-    T::from_arg_matches(&with_values(T::command()).try_get_matches_from(args)?)
+    T::from_arg_matches(&with_values(command).try_get_matches_from(args)?)
 }
 
 impl Typed {
@@ -443,6 +479,10 @@ mod tests {
         let unknown = run(&["membr", "list"]);
         assert_eq!(unknown.code, 1);
         assert!(unknown.err.contains("member"), "it says what may be meant: {}", unknown.err);
+        let unknown = "Error: unknown command \"lsit\" for \"member\": did you mean list?\n";
+        assert_eq!(run(&["member", "lsit"]), Exit::fail(1, unknown));
+        assert_eq!(run(&["lease"]).code, 0);
+        assert_eq!(run(&["get", "a", "--dial-timeout=18446744073709551615"]).code, 1);
         // Nobody listens at port 1.
         assert_eq!(run(&["endpoint", "health"]).code, 1);
         for args in [&["get", "a", "--prefix=false"][..], &["compact", "3"]] {
@@ -463,6 +503,13 @@ mod tests {
             assert_eq!(exit.code, code, "{args:?}: {}", exit.err);
             assert!(exit.err.contains(text), "{args:?}: {}", exit.err);
         }
+    }
+
+    #[test]
+    fn a_mistyped_variable_is_named() {
+        let set = ["ETCDCTL_API", "ETCDCTL_ENDPOINT", "ETCDCTL_CACERT", "HOME"].map(String::from);
+        let warning = "Warning: ETCDCTL_ENDPOINT is not read: did you mean ETCDCTL_ENDPOINTS?";
+        assert_eq!(unknown_variables(set.into_iter()), [warning]);
     }
 
     #[test]

@@ -1,12 +1,19 @@
-//! What all members say of themselves at one moment: the ground for `top` and `diagnose`.
+//! What all members say of themselves at one moment: the ground for `top` and `diagnose`. Nothing is written for it,
+//! not even to the log.
 
+use super::connect::Connection;
 use super::{Ctl, text};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
+use tonic::Code;
+
+/// For each answer, unless `--dial-timeout` is longer.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 pub struct Survey {
     pub at: Instant,
@@ -19,12 +26,46 @@ pub struct Survey {
 pub struct Told {
     pub endpoint: String,
     pub status: Result<pb::StatusResponse, String>,
-    pub alarms: Vec<pb::AlarmMember>,
+    /// How long a linearizable read has taken there, if it came. Learners are not asked.
+    pub read: Option<Duration>,
     /// The page `/metrics`, empty where it cannot be had.
     pub metrics: String,
 }
 
 impl Told {
+    async fn ask(connection: Connection, endpoint: String) -> Told {
+        let asked = async {
+            let channel = connection.channel_now(&endpoint).await.map_err(|why| why.text)?;
+            let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
+            let (status, began) = (status.map_err(text)?.into_inner(), Instant::now());
+            let get =
+                pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+            // Rights are looked at once the cluster has answered.
+            let reads = !status.is_learner
+                && status.leader != 0
+                && (KvClient::new(channel).range(get).await.err()).is_none_or(|refused| {
+                    refused.code() == Code::PermissionDenied
+                        || refused.message().ends_with("user name is empty")
+                });
+            let read = reads.then(|| began.elapsed());
+            Ok((status, read, connection.page(&endpoint, "/metrics").await.unwrap_or_default()))
+        };
+        match asked.await {
+            Ok((status, read, metrics)) => Told { endpoint, status: Ok(status), read, metrics },
+            Err(why) => Told { endpoint, status: Err(why), read: None, metrics: String::new() },
+        }
+    }
+
+    /// Whose and which, as a status tells them among its errors: `memberID:7 alarm:NOSPACE`.
+    pub fn alarms(&self) -> impl Iterator<Item = (u64, &str)> {
+        let errors = self.status.iter().flat_map(|status| &status.errors);
+        errors.filter_map(|error| {
+            let (member, alarm) = error.split_once("alarm:")?;
+            let member = member.trim().strip_prefix("memberID:").and_then(|id| id.parse().ok());
+            Some((member.unwrap_or(0), alarm.trim()))
+        })
+    }
+
     pub fn id(&self) -> u64 {
         let header = self.status.as_ref().ok().and_then(|status| status.header);
         header.map_or(0, |header| header.member_id)
@@ -75,29 +116,20 @@ impl Ctl {
         let mut all: Vec<String> =
             members.iter().filter_map(|member| member.client_ur_ls.first().cloned()).collect();
         // Through a tunnel a member has another address than it says.
-        all.extend(named);
+        let is_said = |typed: &String| {
+            all.iter().any(|url| url.ends_with(&format!("//{typed}")) || url == typed)
+        };
+        let others: Vec<String> =
+            named.iter().map(|typed| without_user(typed)).filter(|typed| !is_said(typed)).collect();
+        all.extend(others);
         let mut asked = JoinSet::new();
+        // One that is silent does not hold the others up for long.
+        let mut connection = self.connection.clone();
+        connection.command_timeout =
+            connection.command_timeout.min(connection.dial_timeout.max(PATIENCE));
         for (at, endpoint) in all.into_iter().enumerate() {
-            let connection = self.connection.clone();
-            asked.spawn(async move {
-                let status = async {
-                    let channel = connection.channel(&endpoint).await.map_err(|why| why.text)?;
-                    let mut member = MaintenanceClient::new(channel);
-                    let alarms = member.alarm(pb::AlarmRequest::default()).await;
-                    let alarms = alarms.map_or(Vec::new(), |reply| reply.into_inner().alarms);
-                    let status = member.status(pb::StatusRequest {}).await.map_err(text)?;
-                    Ok((status.into_inner(), alarms))
-                };
-                let (status, alarms) = match status.await {
-                    Ok((status, alarms)) => (Ok(status), alarms),
-                    Err(why) => (Err(why), Vec::new()),
-                };
-                let metrics = match &status {
-                    Ok(_) => connection.page(&endpoint, "/metrics").await.unwrap_or_default(),
-                    Err(_) => String::new(),
-                };
-                (at, Told { endpoint, status, alarms, metrics })
-            });
+            let told = Told::ask(connection.clone(), endpoint);
+            asked.spawn(async move { (at, told.await) });
         }
         let mut told = asked.join_all().await;
         told.sort_by_key(|(at, _)| *at);
@@ -105,16 +137,19 @@ impl Ctl {
         let mut answered = BTreeSet::new();
         endpoints.retain(|told| told.status.is_err() || answered.insert(told.id()));
         let is_there = |told: &Told| {
-            let has = |one: &&pb::Member| one.client_ur_ls.contains(&told.endpoint);
-            match members.iter().find(has) {
-                Some(member) => answered.contains(&member.id),
-                // What was typed, and is no member's.
-                None => !answered.is_empty(),
-            }
+            members
+                .iter()
+                .any(|one| one.client_ur_ls.contains(&told.endpoint) && answered.contains(&one.id))
         };
         endpoints.retain(|told| told.status.is_ok() || !is_there(told));
         Survey { at: Instant::now(), members, endpoints }
     }
+}
+
+/// No member takes a name and a password from its URL, and no report should have them.
+fn without_user(endpoint: &str) -> String {
+    let Some((before, place)) = endpoint.rsplit_once('@') else { return endpoint.to_string() };
+    before.split_once("://").map_or(place.to_string(), |(scheme, _)| format!("{scheme}://{place}"))
 }
 
 #[cfg(test)]
@@ -126,7 +161,7 @@ mod tests {
         let told = |counts: [u32; 3]| Told {
             endpoint: String::new(),
             status: Err(String::new()),
-            alarms: Vec::new(),
+            read: None,
             metrics: format!(
                 "# TYPE wait histogram\nwait_bucket{{le=\"0.001\"}} {}\nwait_bucket{{le=\"0.01\"}} {}\n\
                  wait_bucket{{le=\"+Inf\"}} {}\ndone{{a=\"1\"}} 2\ndone{{a=\"2\"}} 3\ndone_more 9\n",

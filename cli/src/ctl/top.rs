@@ -5,7 +5,9 @@ use super::survey::{Survey, Told};
 use super::{Ctl, Done, Failure, interrupted};
 use crate::print::{human_bytes, table};
 use clap::Args;
+use quorate::api::proto::etcdserverpb::Member;
 use quorate::io::biased_select;
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -49,8 +51,9 @@ fn show(before: &Survey, now: &Survey) -> String {
     let newest = newest.max().unwrap_or(0);
     let row = |told: &Told| {
         let id = told.id();
-        let name = now.members.iter().find(|member| member.id == id).map(|member| &member.name);
-        let name = name.cloned().unwrap_or_default();
+        let is_it = |one: &&Member| one.id == id || one.client_ur_ls.contains(&told.endpoint);
+        let name = now.members.iter().find(is_it).map(|member| member.name.escape_debug());
+        let name = name.map_or(String::new(), |name| name.to_string());
         let status = match &told.status {
             Ok(status) => status,
             Err(why) => {
@@ -60,18 +63,25 @@ fn show(before: &Survey, now: &Survey) -> String {
             }
         };
         let past = before.endpoints.iter().find(|past| past.endpoint == told.endpoint);
+        let unknown = || "-".to_string();
+        let has_metrics = |told: &&Told| !told.metrics.is_empty();
         let rate = |metric: &str| {
-            let grown = told.sum(metric) - past.map_or(0.0, |past| past.sum(metric));
-            format!("{:.0}", grown.max(0.0) / seconds)
+            let both = Some(told).filter(has_metrics).zip(past.filter(has_metrics));
+            let grown = both.map(|(now, past)| (now.sum(metric) - past.sum(metric)).max(0.0));
+            grown.map_or_else(unknown, |grown| format!("{:.0}", grown / seconds))
         };
         let took = |metric: &str| {
-            told.p99(metric, past).map_or("-".to_string(), |p99| format!("{:.0} ms", p99 * 1e3))
+            told.p99(metric, past).map_or_else(unknown, |p99| format!("{:.0} ms", p99 * 1e3))
         };
         let role = match (status.leader == id, status.is_learner) {
+            _ if status.leader == 0 => "no leader",
             (true, _) => "leader",
             (false, true) => "learner",
             (false, false) => "follower",
         };
+        let alarms: BTreeSet<String> =
+            told.alarms().map(|(_, alarm)| format!(" {alarm}")).collect();
+        let memory = |told: &Told| human_bytes(told.sum("process_resident_memory_bytes") as u64);
         vec![
             told.endpoint.clone(),
             name,
@@ -79,18 +89,22 @@ fn show(before: &Survey, now: &Survey) -> String {
             (newest - status.raft_applied_index.min(newest)).to_string(),
             rate("etcd_mvcc_put_total"),
             rate("grpc_server_handled_total"),
+            told.read.map_or_else(unknown, |read| format!("{:.1} ms", read.as_secs_f64() * 1e3)),
             took("etcd_disk_wal_fsync_duration_seconds"),
             format!(
-                "{} of {}",
+                "{} of {}{}",
                 human_bytes(status.db_size_in_use.unsigned_abs()),
-                human_bytes(status.db_size_quota.unsigned_abs())
+                human_bytes(status.db_size_quota.unsigned_abs()),
+                String::from_iter(alarms)
             ),
-            human_bytes(told.sum("process_resident_memory_bytes") as u64),
+            Some(told).filter(has_metrics).map_or_else(unknown, memory),
         ]
     };
     let rows: Vec<Vec<String>> = now.endpoints.iter().map(row).collect();
     table(&NAMES, &rows)
 }
 
-const NAMES: [&str; 9] =
-    ["ENDPOINT", "NAME", "ROLE", "BEHIND", "PUTS/S", "CALLS/S", "SYNC P99", "STORE", "MEMORY"];
+const NAMES: [&str; 10] = [
+    "ENDPOINT", "NAME", "ROLE", "BEHIND", "PUTS/S", "CALLS/S", "READ", "SYNC P99", "STORE",
+    "MEMORY",
+];

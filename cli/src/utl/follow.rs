@@ -9,6 +9,7 @@ use super::place::{self, Chain, Kept, Place};
 use crate::ctl::connect::{Asker, Connection};
 use crate::ctl::snapshot::fetch;
 use crate::ctl::text;
+use crate::progress::Progress;
 use crate::{Exit, beside};
 use clap::{Args, Subcommand};
 use prost::Message as _;
@@ -125,12 +126,14 @@ async fn verify(place: &Place) -> Result<Exit, String> {
     let (history, kept) = newest.ok_or("there is no backup of a cluster there")?;
     let chain = Chain::new(&kept, i64::MAX);
     let aside = place::temporary("verify");
+    let mut progress = Progress::of_steps("verify", 1 + chain.after.len() as u64);
     let base = chain.whole()?;
     let sound = place.base(base, &aside).await;
     let _ = std::fs::remove_file(&aside);
     sound?;
     let (first, mut changes) = (base.last, 0);
     for kept in &chain.after {
+        progress.add(1);
         changes += place.changes(kept).await?.changes.len();
     }
     Ok(Exit::print(format!(

@@ -10,10 +10,10 @@ mod verify;
 pub(super) use place::temporary;
 
 use super::ctl::page::Format;
-use super::ctl::parse;
+use super::ctl::read;
 use super::print::human_bytes;
 use super::progress::Progress;
-use super::{Exit, manual};
+use super::{Exit, examples, manual};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate::io::{Disk, OsDisk};
 use quorate::node::boot;
@@ -110,17 +110,16 @@ enum Snapshot {
 /// Runs the command line (program name first) and says how the process should end.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quorateutl");
-    let typed = match parse::<Typed>(args) {
+    let typed: Typed = match read(command(), args) {
         Ok(typed) => typed,
-        Err(error) if !error.use_stderr() => return Exit::print(error.to_string()),
-        Err(error) => return Exit::fail(1, error.to_string()),
+        Err(exit) => return exit,
     };
     typed.run(version).unwrap_or_else(|error| Exit::fail(1, format!("Error: {error}\n")))
 }
 
 /// For its manual.
 pub fn command() -> clap::Command {
-    Typed::command()
+    examples::added(Typed::command(), examples::UTL)
 }
 
 /// Versions of the API whose members may be started on one data directory.
@@ -165,6 +164,7 @@ impl Typed {
                     .map_err(|error| error.to_string())
             }
             Command::Defrag { data_dir } => {
+                let _shown = Progress::of_reading("defrag", &data_dir.join("member/snap/db"), 1);
                 let done = rewrite(&disk, data_dir).map_err(|error| error.to_string())?;
                 let [before, after] = [done.0, done.1].map(human_bytes);
                 let directory = data_dir.display();

@@ -144,6 +144,8 @@ export function findings({ members, alarms, troubled }) {
   for (const m of members.filter((m) => m.answers)) {
     const [used, quota] = [Number(m.status.dbSizeInUse ?? 0), Number(m.status.dbSizeQuota ?? 0)];
     if (quota && used > quota * 0.8) found.push([`${m.name} holds ${size(used)} of ${size(quota)}`, 'compact, or raise --quota-backend-bytes']);
+    const isLed = members.some((other) => other.leads);
+    if (isLed && !m.learner && m.readMs === null) found.push([`${m.name} answers, but does not get through to a leader`, 'the others must reach it at its peer URL, and it them']);
     if (m.lag > LAG_MAX) found.push([`${m.name} is ${m.lag} entries behind`, 'its disk, processor or network is slower than the others\'']);
     if (m.syncMs > SYNC_MAX_MS) found.push([`${m.name}: one sync in a hundred takes about ${m.syncMs.toFixed(0)} ms`, 'give the member a disk of its own, an SSD']);
   }

@@ -12,6 +12,7 @@ spec:
   dnsNames:
     - localhost
     - {{ include "name" . }}.{{ .Release.Namespace }}.svc
+    - {{ include "name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.tls.clusterDomain }}
     - "*.{{ include "peers" . }}"
     # As members' addresses are looked up.
     - "*.{{ include "peers" . }}.{{ .Values.tls.clusterDomain }}"

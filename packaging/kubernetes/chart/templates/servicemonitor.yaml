@@ -6,10 +6,11 @@ metadata:
   labels: {{- include "labels" . | nindent 4 }}
     {{- with .Values.serviceMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  # What the alerts look for.
-  jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}
   endpoints:
-    - { port: metrics }
+    - port: metrics
+      # The alerts look for the first word, and tell clusters apart by the rest.
+      relabelings:
+        - { targetLabel: job, replacement: "quorate/{{ .Release.Namespace }}/{{ .Release.Name }}" }
 {{- end }}

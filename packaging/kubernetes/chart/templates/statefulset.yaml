@@ -1,4 +1,8 @@
 {{- if not (has (int .Values.replicas) (list 1 3 5)) }}{{ fail "replicas: 1, 3 or 5" }}{{ end }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "name" .) }}
+{{- if and $running (not (has (printf "--initial-cluster=%s" (include "cluster" .)) (first $running.spec.template.spec.containers).args)) }}
+{{- fail "replicas and tls.enabled are chosen once: the members would not know each other" }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -83,6 +87,8 @@ spec:
             - --peer-key-file=/tls/tls.key
             - --peer-trusted-ca-file=/tls/ca.crt
             - --peer-client-cert-auth=true
+            # The same authority signs for clients.
+            - --peer-cert-allowed-hostname={{ include "name" . }}-0.{{ include "peers" . }}
             {{- end }}
             {{- range $name, $value := .Values.flags }}
             - --{{ $name }}={{ if kindIs "float64" $value }}{{ int64 $value }}{{ else }}{{ $value }}{{ end }}

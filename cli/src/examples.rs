@@ -1,0 +1,135 @@
+//! What `--help` and the man pages show of each command at work. A test reads every line as a command line.
+
+use clap::Command;
+
+/// A line stands under the command that it begins with, and under that command's parent.
+pub const CTL: &str = "\
+get config/ --prefix --keys-only
+get greeting --rev=7
+get /registry/pods/default/web --as yaml
+put greeting hello
+put config/app < app.json
+del config/ --prefix
+txn --interactive
+compaction 1000 --physical
+watch config/ --prefix --rev=7
+watch greeting -- ./reload.sh
+lease grant 60
+lease revoke 694d77aa9e38260f
+lease timetolive 694d77aa9e38260f --keys
+lease list
+lease keep-alive 694d77aa9e38260f
+member list -w table
+member add m4 --learner --peer-urls=https://10.0.0.4:2380
+member promote 8e9e05c52164694d
+member update 8e9e05c52164694d --peer-urls=https://10.0.0.5:2380
+member remove 8e9e05c52164694d
+move-leader 8e9e05c52164694d
+endpoint health --cluster
+endpoint status --cluster -w table
+endpoint hashkv --cluster
+alarm list
+alarm disarm
+defrag --cluster
+downgrade validate 3.5
+downgrade enable 3.5
+downgrade cancel
+snapshot save backup.db
+auth enable
+auth disable --user root
+auth status
+user add app
+user grant-role app writer
+user revoke-role app writer
+user get app --detail
+user passwd app
+user list
+user delete app
+role add writer
+role grant-permission writer readwrite config/ --prefix
+role revoke-permission writer config/ --prefix
+role get writer
+role list
+role delete writer
+lock nightly -- ./job.sh
+elect scheduler host-1
+elect scheduler --listen
+keyspace create team-7 --quota=2GiB --owner
+keyspace list -w table
+keyspace quota team-7 4GiB
+keyspace limit team-7 --requests-per-second=500 --bytes-per-second=20MB
+keyspace export team-7 team-7.db
+keyspace restore team-8 team-7.db
+keyspace clone team-7 staging --rev=1000
+keyspace suspend team-7
+keyspace resume team-7
+keyspace delete staging --now
+keyspace where -w table
+keyspace place team-7 --copies=3
+keyspace members -w table
+keyspace zone m1 rack-a
+keyspace drain m1
+make-mirror 10.1.0.1:2379 --prefix=config/
+check perf --load=m
+check datascale --auto-compact
+top --interval=5s
+diagnose --report=report.gz
+du /registry/ --depth=1
+history config/app --full
+completion bash > /etc/bash_completion.d/quoratectl";
+
+pub const UTL: &str = "\
+verify /var/lib/quorate/default
+defrag --data-dir=/var/lib/quorate/default
+migrate --data-dir=/var/lib/quorate/default --target-version=3.6
+snapshot status backup.db -w table
+snapshot restore backup.db --data-dir=restored
+snapshot save backup.db --data-dir=/var/lib/quorate/default
+backup run /mnt/backups --endpoints=10.0.0.1:2379
+backup list /mnt/backups
+backup verify /mnt/backups
+hashkv backup.db --rev=1000
+completion bash > /etc/bash_completion.d/quorateutl";
+
+/// The tool with its examples below each command.
+pub fn added(tool: Command, all: &str) -> Command {
+    let name = tool.get_name().to_string();
+    below(tool, &name, "", all)
+}
+
+fn below(command: Command, tool: &str, path: &str, all: &str) -> Command {
+    command.mut_subcommands(|one| {
+        let path = format!("{path}{} ", one.get_name());
+        let own = all.lines().filter(|line| format!("{line} ").starts_with(&path));
+        let own: String = own.map(|line| format!("\n  {tool} {line}")).collect();
+        let one = if own.is_empty() { one } else { one.after_help(format!("Examples:{own}")) };
+        below(one, tool, &path, all)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ctl, utl};
+
+    fn lacking(command: &Command) -> Vec<String> {
+        let shown = command.get_subcommands().filter(|one| !one.is_hide_set());
+        let of = |one: &Command| match one.get_after_help() {
+            Some(_) => lacking(one),
+            None => vec![one.get_name().to_string()],
+        };
+        shown.flat_map(of).collect()
+    }
+
+    #[test]
+    fn every_command_has_one_and_each_can_be_typed() {
+        for (tool, all) in [(ctl::command(), CTL), (utl::command(), UTL)] {
+            assert_eq!(lacking(&tool), ["version"]);
+            for line in all.lines() {
+                let words = line.split(' ').take_while(|word| !["<", ">"].contains(word));
+                let read = tool.clone().try_get_matches_from(["tool"].into_iter().chain(words));
+                assert!(read.is_ok(), "{line}: {read:?}");
+            }
+        }
+    }
+}
