@@ -15,10 +15,10 @@ for package in ../target/package/*.deb; do
   [ -e "$package" ] || continue
   root=$(mktemp -d)
   dpkg -x "$package" "$root"
-  sed "s#=/usr/bin/#=$root/usr/bin/#" "$root"/{,usr/}lib/systemd/system/quorate.service >"$root/quorate.service" 2>/dev/null || true
-  grep -q ExecStart "$root/quorate.service"
-  systemd-analyze verify "$root/quorate.service"
+  sed "s#=/usr/bin/#=$root/usr/bin/#" "$root/usr/lib/systemd/system/quorate.service" >"$root/quorate.service"
+  systemd-analyze verify --man=no "$root/quorate.service"
   rm -r "$root"
-  # It is static on purpose, and the project has no address yet.
-  lintian --allow-root --suppress-tags statically-linked-binary,bogus-mail-host,bogus-mail-host-in-debian-changelog "$package"
+  # It is static on purpose, a Rust library has libyaml's messages, and the project has no address yet.
+  known=statically-linked-binary,embedded-library,bogus-mail-host,bogus-mail-host-in-debian-changelog
+  lintian --allow-root --suppress-tags "$known" "$package"
 done

@@ -54,7 +54,7 @@ role delete writer
 lock nightly -- ./job.sh
 elect scheduler host-1
 elect scheduler --listen
-keyspace create team-7 --quota=2GiB --owner
+keyspace create team-7 --quota=2GiB --copies=3 --owner
 keyspace list -w table
 keyspace quota team-7 4GiB
 keyspace limit team-7 --requests-per-second=500 --bytes-per-second=20MB
@@ -65,7 +65,7 @@ keyspace suspend team-7
 keyspace resume team-7
 keyspace delete staging --now
 keyspace where -w table
-keyspace place team-7 --copies=3
+keyspace place team-7 --copies=5
 keyspace members -w table
 keyspace zone m1 rack-a
 keyspace drain m1
@@ -76,7 +76,7 @@ top --interval=5s
 diagnose --report=report.gz
 du /registry/ --depth=1
 history config/app --full
-completion bash > /etc/bash_completion.d/quoratectl";
+completion bash > quoratectl.bash";
 
 pub const UTL: &str = "\
 verify /var/lib/quorate/default
@@ -89,7 +89,7 @@ backup run /mnt/backups --endpoints=10.0.0.1:2379
 backup list /mnt/backups
 backup verify /mnt/backups
 hashkv backup.db --rev=1000
-completion bash > /etc/bash_completion.d/quorateutl";
+completion bash > quorateutl.bash";
 
 /// The tool with its examples below each command.
 pub fn added(tool: Command, all: &str) -> Command {

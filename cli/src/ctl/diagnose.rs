@@ -1,7 +1,7 @@
 //! `diagnose`: what is wrong with a cluster on one page, each with what helps.
 
 use super::page::Answer as _;
-use super::survey::Survey;
+use super::survey::{SIGNING_IN, Survey};
 use super::{Ctl, Done, Failure};
 use crate::print::human_bytes;
 use clap::Args;
@@ -76,7 +76,14 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
         match &told.status {
             Err(why) if of_users.iter().any(|text| why.contains(text)) => say(
                 format!("{} does not let you in: {why}", told.endpoint),
-                "users are switched on: ask as one that has the role root, with --user",
+                "users are switched on: give a name and its password with --user",
+            ),
+            Err(why) if why.starts_with(SIGNING_IN) => say(
+                format!(
+                    "{} is there, but nobody can sign in: that takes a majority",
+                    told.endpoint
+                ),
+                "bring members back; if most are lost for good: docs/recovery/majority.md",
             ),
             Err(why) => say(
                 format!("{} does not answer: {why}", told.endpoint),
@@ -235,6 +242,8 @@ mod tests {
         assert_eq!(only(full), "member 1a is full: writes are refused");
         let refused = Err("etcdserver: user name is empty".to_string());
         assert!(only(Told { status: refused, ..told(7, status()) }).contains("let you in"));
+        let alone = Err(format!("{SIGNING_IN}context deadline exceeded"));
+        assert!(only(Told { status: alone, ..told(7, status()) }).contains("takes a majority"));
         let mut survey = well(vec![
             told(7, status()),
             told(8, pb::StatusResponse { db_size_in_use: 9, db_size_quota: 10, ..status() }),

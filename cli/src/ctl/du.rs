@@ -9,6 +9,9 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
 
+/// Longer prefixes are cut in the table.
+const SHOWN_BYTES: usize = 80;
+
 #[derive(Args)]
 pub struct Du {
     /// Only keys that begin with this
@@ -46,8 +49,13 @@ impl Du {
                 used.bytes += (kv.key.len() + kv.value.len()) as u64;
             }
         }
+        let text = |name: &[u8]| match is_json {
+            true => String::from_utf8_lossy(name).into_owned(),
+            false if name.len() > SHOWN_BYTES => shown(&name[..SHOWN_BYTES], ctl.hex) + "...",
+            false => shown(name, ctl.hex),
+        };
         let mut all: Vec<(String, Used)> =
-            by_name.into_iter().map(|(name, used)| (shown(&name, ctl.hex), used)).collect();
+            by_name.into_iter().map(|(name, used)| (text(&name), used)).collect();
         all.sort_by_key(|(_, used)| std::cmp::Reverse(used.bytes));
         let total = all.iter().fold(Used::default(), |sum, (_, used)| Used {
             keys: sum.keys + used.keys,

@@ -62,7 +62,7 @@ Examples:
   quoratectl --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert me.crt --key me.key member list
   quoratectl snapshot save backup.db
 
-Every global option can also be given as a variable: ETCDCTL_ENDPOINTS, ETCDCTL_USER, ...";
+Every global option can also be given as a variable: ETCDCTL_ENDPOINTS, ETCDCTL_USER, ...; --keyspace as QUORATE_KEYSPACE.";
 
 #[derive(Parser)]
 #[command(name = "quoratectl", about = "Asks a quorate or etcd cluster", after_help = EXAMPLES)]
@@ -258,7 +258,8 @@ fn unknown_variables(set: impl Iterator<Item = String>) -> Vec<String> {
         known.chain(["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"]).collect();
     let unknown = set.filter(|name| name.starts_with("ETCDCTL_") && !known.contains(&&name[..]));
     let warning = |name: String| {
-        format!("Warning: {name} is not read{}", meant(&name, known.iter().copied()))
+        let ours = name.replace("ETCDCTL_KEYSPACE", "QUORATE_KEYSPACE");
+        format!("Warning: {name} is not read{}", meant(&ours, known.iter().copied()))
     };
     unknown.map(warning).collect()
 }

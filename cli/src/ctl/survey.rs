@@ -2,7 +2,7 @@
 //! not even to the log.
 
 use super::connect::Connection;
-use super::{Ctl, text};
+use super::{BAD_CONNECTION, Ctl, Failure, text};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tonic::Code;
 
+/// In front of why a member that is there was not asked.
+pub const SIGNING_IN: &str = "signing in: ";
 /// For each answer, unless `--dial-timeout` is longer.
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -35,7 +37,11 @@ pub struct Told {
 impl Told {
     async fn ask(connection: Connection, endpoint: String) -> Told {
         let asked = async {
-            let channel = connection.channel_now(&endpoint).await.map_err(|why| why.text)?;
+            let why = |Failure { code, text }| match code {
+                BAD_CONNECTION => format!("{SIGNING_IN}{text}"),
+                _ => text,
+            };
+            let channel = connection.channel_now(&endpoint).await.map_err(why)?;
             let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
             let (status, began) = (status.map_err(text)?.into_inner(), Instant::now());
             let get =

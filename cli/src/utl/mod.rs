@@ -19,6 +19,7 @@ use quorate::io::{Disk, OsDisk};
 use quorate::node::boot;
 use quorate::node::rewrite::rewrite;
 use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -136,6 +137,19 @@ fn migrate(disk: &Arc<dyn Disk>, data_dir: &Path, target: &str) -> Result<Exit, 
     Ok(Exit::print("storage version up-to-date\n"))
 }
 
+/// What root writes into a service's directory, the service could not read.
+fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
+    let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
+    match user == 0 && owner != 0 {
+        true => Err(format!(
+            "{} belongs to user {owner}, who could not read what root writes there: run this as that user \
+             (runuser -u NAME -- ...)",
+            data_dir.display()
+        )),
+        false => Ok(()),
+    }
+}
+
 /// With its directory, which has to be synced when a file in it is new.
 fn absolute(path: &Path) -> Result<PathBuf, String> {
     std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))
@@ -145,6 +159,11 @@ impl Typed {
     fn run(&self, version: String) -> Result<Exit, String> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let format = Format::named(&self.write_out)?;
+        if let Command::Defrag { data_dir } | Command::Snapshot(Snapshot::Save { data_dir, .. }) =
+            &self.command
+        {
+            check_owner(data_dir, rustix::process::geteuid().as_raw())?;
+        }
         match &self.command {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
             Command::Completion { shell } => {
@@ -186,6 +205,17 @@ impl Typed {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn root_does_not_write_into_a_directory_of_the_service() {
+        let dir = std::env::temp_dir().join(format!("quorate-owner-{}", std::process::id()));
+        std::fs::create_dir_all(dir.join("member")).expect("it can be made");
+        // Whoever may not give it away is not root either.
+        let _ = std::os::unix::fs::chown(dir.join("member"), Some(4711), None);
+        assert!(check_owner(&dir, 0).is_err_and(|why| why.contains("runuser")));
+        assert_eq!(check_owner(&dir, 4711), Ok(()));
+        std::fs::remove_dir_all(dir).expect("it is ours");
+    }
 
     #[test]
     fn commands() {
