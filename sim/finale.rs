@@ -9,6 +9,7 @@ use crate::rules::is_spoilt;
 use crate::safety::{Checked, Violation, broken, ensure};
 use crate::world::{Condition, World};
 use bytes::Bytes;
+use quorate::node::Action;
 use quorate::types::command::{PutRequest, RangeRequest};
 use quorate::types::{Command, GroupId, KeyRange};
 use std::collections::BTreeMap;
@@ -176,6 +177,19 @@ impl World {
         Ok(())
     }
 
+    /// A removed member that has heard of none of those who are left has nobody to learn of its removal
+    /// from. Its operator stops it.
+    fn stop_orphans(&mut self) {
+        for m in 0..self.slots.len() {
+            let (slot, members) = (&self.slots[m], &self.chaos.roster.root.members);
+            let (Some(live), Some(&by)) = (&slot.live, members.keys().next()) else { continue };
+            let knows_nobody = !live.root().members.keys().any(|node| members.contains_key(node));
+            if knows_nobody && self.is_removed(m) {
+                self.tell_after(1, m, Action::ToldRemoved { by, agreed: true });
+            }
+        }
+    }
+
     /// Every member applies everything that is committed, and the wiped ones have stopped.
     pub fn settle(&mut self) -> Checked {
         let end = self.now_us + self.bound_with_backlog_us() + self.fetch_us();
@@ -208,6 +222,7 @@ impl World {
         let mut done = false;
         while !done && self.now_us < end {
             self.leave_joint();
+            self.stop_orphans();
             let pause = end.min(self.now_us + self.plan.election_us() * 2);
             done = self.run_to(pause, even)?;
         }

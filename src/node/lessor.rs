@@ -41,6 +41,17 @@ struct Lease {
     counted_ms: u64,
 }
 
+impl Lease {
+    /// What it is given when counting begins.
+    fn seconds_anew(&self) -> i64 {
+        if self.remaining_seconds > 0 {
+            self.remaining_seconds.min(self.ttl_seconds)
+        } else {
+            self.ttl_seconds
+        }
+    }
+}
+
 /// The leases of one group.
 #[derive(Debug, Default)]
 pub struct Lessor {
@@ -90,13 +101,8 @@ impl Lessor {
         // What is left of those from before this term is refused when it is applied.
         self.revokes.clear();
         for (&id, lease) in &mut self.leases {
-            let seconds = if lease.remaining_seconds > 0 {
-                lease.remaining_seconds.min(lease.ttl_seconds)
-            } else {
-                lease.ttl_seconds
-            };
-            lease.deadline_ms =
-                now_ms.saturating_add(grace_ms).saturating_add(seconds_to_ms(seconds));
+            let time_ms = seconds_to_ms(lease.seconds_anew());
+            lease.deadline_ms = now_ms.saturating_add(grace_ms).saturating_add(time_ms);
             lease.revoking = None;
             lease.checkpointing = false;
             lease.counted_ms = now_ms;
@@ -180,9 +186,13 @@ impl Lessor {
         self.leases.get(&id).is_some_and(|lease| lease.revoking.is_some())
     }
 
-    /// (granted, remaining) in whole seconds.
+    /// (granted, remaining) in whole seconds. While time is not counted (in a suspended keyspace),
+    /// what remains is what the lease will start with.
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
         let lease = self.leases.get(&id)?;
+        if !self.leading {
+            return Some((lease.ttl_seconds, lease.seconds_anew()));
+        }
         let left = lease.deadline_ms.saturating_sub(now_ms) / 1000;
         Some((lease.ttl_seconds, i64::try_from(left).unwrap_or(i64::MAX)))
     }
@@ -306,6 +316,7 @@ mod tests {
         let mut lessor = Lessor::default();
         granted(&mut lessor, 0);
         assert!(lessor.expired(1_000_000).is_empty());
+        assert_eq!(lessor.time_to_live(ID, 1_000_000), Some((10, 10)));
         lessor.promote(1_000_000, 1_000);
         assert!(lessor.expired(1_011_000).is_empty());
         assert_eq!(lessor.expired(1_011_001), [ID]);

@@ -1,5 +1,5 @@
-//! What all members say of themselves at one moment: the ground for `top` and `diagnose`. Nothing is written for it,
-//! not even to the log.
+//! What all members say of themselves at one moment: the ground for `top` and `diagnose`. Nothing is written for it;
+//! only signing in, where there are users, is an entry in the log.
 
 use super::connect::Connection;
 use super::{BAD_CONNECTION, Ctl, Failure, text};
