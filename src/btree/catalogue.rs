@@ -11,7 +11,6 @@ use super::pager::Pager;
 use super::store::rooted;
 use super::tree::TreeKind;
 use crate::types::{GroupId, StorageError};
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
@@ -20,11 +19,12 @@ pub(super) struct Catalogue {
     /// The tree that holds all this.
     pub root: Root,
     pub trees: BTreeMap<(GroupId, TreeKind), Root>,
-    pub metas: BTreeMap<GroupId, Bytes>,
+    /// Never shared: that would take a block of memory more for each.
+    pub metas: BTreeMap<GroupId, Box<[u8]>>,
 }
 
 /// Of the groups whose metas differ between two checkpoints, what the older one has.
-pub(super) type OlderMetas = BTreeMap<GroupId, Option<Bytes>>;
+pub(super) type OlderMetas = BTreeMap<GroupId, Option<Box<[u8]>>>;
 
 impl Catalogue {
     /// What it says of some groups, or of all.
@@ -142,14 +142,13 @@ fn read_below(
             read_below(pager, &node.body.record(i).page, level - 1, pages_left, into)?;
             continue;
         }
-        let (key, value) = (node.body.key(i), node.body.value_shared(i));
+        let (key, value) = (node.body.key(i), node.body.value(i));
         let known = match (key.first(), key.len()) {
-            (Some(b'T'), 10) => decode_root(&value).map(|root| {
+            (Some(b'T'), 10) => decode_root(value).map(|root| {
                 into.trees.insert((group_of(&key[1..]), TreeKind(key[9])), root);
             }),
-            // A copy: the slice would keep the whole page.
             (Some(b'G'), 9) => {
-                into.metas.insert(group_of(&key[1..]), Bytes::copy_from_slice(&value));
+                into.metas.insert(group_of(&key[1..]), value.into());
                 Some(())
             }
             _ => None,

@@ -336,7 +336,8 @@ impl CheckpointJob {
         for group in gone {
             self.remove(store, &catalogue::meta_key(group))?;
         }
-        let metas = std::mem::take(&mut self.metas);
+        let metas = std::mem::take(&mut self.metas).into_iter();
+        let metas = metas.map(|(group, meta)| (group, Box::from(&meta[..]))).collect();
         for (group, meta) in &metas {
             if self.catalogue.metas.get(group) != Some(meta) {
                 self.put(store, &catalogue::meta_key(*group), meta)?;

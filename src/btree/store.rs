@@ -253,14 +253,21 @@ impl Store {
     }
     /// What each group noted with the newest checkpoint.
     pub fn group_metas(&self) -> BTreeMap<GroupId, Bytes> {
-        self.0.state().catalogue.metas.clone()
+        self.0
+            .state()
+            .catalogue
+            .metas
+            .iter()
+            .map(|(group, it)| (*group, it.clone().into()))
+            .collect()
     }
     /// What a group noted with the newest checkpoint, and with the older of the two valid ones: if the newest meta
     /// page is lost, that is where replay begins. With one valid checkpoint, that one's twice.
     pub fn metas_of(&self, group: GroupId) -> (Option<Bytes>, Option<Bytes>) {
         let state = self.0.state();
         let newest = state.catalogue.metas.get(&group).cloned();
-        (newest.clone(), state.older_metas.get(&group).cloned().unwrap_or(newest))
+        let older = state.older_metas.get(&group).unwrap_or(&newest).clone();
+        (newest.map(Bytes::from), older.map(Bytes::from))
     }
     /// The second of `metas_of`, for all groups.
     #[cfg(any(test, feature = "inside"))]

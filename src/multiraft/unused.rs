@@ -49,7 +49,9 @@ impl Applier {
             self.unused.rounds = self.unused.rounds.saturating_add(1);
         }
         let rest = self.unused.round.len().saturating_sub(GROUPS_PER_STEP);
-        for group in self.unused.round.split_off(rest) {
+        let step = self.unused.round.split_off(rest);
+        self.unused.round.shrink_to(2 * rest);
+        for group in step {
             let Some(state) = self.groups.get_mut(&group) else { continue };
             if std::mem::take(&mut state.is_used) || self.compacting.contains(&group) {
                 continue;

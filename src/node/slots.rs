@@ -35,6 +35,20 @@ pub struct Standing {
     pub alone: AtomicBool,
 }
 
+impl Standing {
+    /// For whoever has the slots locked for writing: nobody tells standings then.
+    fn copy(&self) -> Standing {
+        let copy = |number: &AtomicU64| AtomicU64::new(number.load(Ordering::Relaxed));
+        Standing {
+            term: copy(&self.term),
+            leader: copy(&self.leader),
+            commit: copy(&self.commit),
+            leader_changes: copy(&self.leader_changes),
+            alone: self.alone.load(Ordering::Relaxed).into(),
+        }
+    }
+}
+
 /// How a keyspace is on this member.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Figures {
@@ -56,7 +70,7 @@ pub struct GroupSlot {
     pub group: GroupId,
     /// What clients of the keyspace are told.
     pub cluster: ClusterId,
-    pub standing: Arc<Standing>,
+    pub standing: Standing,
     /// Clients are not served: the keyspace is suspended, gone, or about to leave this member.
     is_closed: AtomicBool,
     /// It has been found to have all of the backup that it was made for, or to need none. That stays so.
@@ -124,7 +138,7 @@ impl GroupSlot {
 
 /// What stays of a slot.
 struct Folded {
-    standing: Arc<Standing>,
+    standing: Standing,
     figures: Figures,
     is_wanted: AtomicBool,
     /// It is unfolded, or gone.
@@ -230,7 +244,7 @@ impl Shared {
             && !lock(&slot.tokens).holds_any(now.0 / 1_000_000)
             && slot.share.as_ref().is_some_and(|share| share.is_paid(now));
         if is_free {
-            let (standing, figures) = (slot.standing.clone(), slot.figures());
+            let (standing, figures) = (slot.standing.copy(), slot.figures());
             let folded = Folded { standing, figures, is_wanted: false.into(), over: Notify::new() };
             slots.insert(group, Held::Folded(Arc::new(folded)));
             self.metrics.folds.fetch_add(1, Ordering::Relaxed);
@@ -255,7 +269,7 @@ impl Shared {
         let (standing, refused) = match slots.get(&group) {
             Some(Held::Folded(folded)) => {
                 folded.over.notify_waiters();
-                (folded.standing.clone(), folded.figures.refused)
+                (folded.standing.copy(), folded.figures.refused)
             }
             _ => Default::default(),
         };
