@@ -93,9 +93,13 @@ pub struct KeyspaceCreateRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub quota_bytes: u64,
-    /// It begins as LOADING, and there must be none of the name.
+    /// It begins as LOADING.
     #[prost(bool, tag = "3")]
     pub to_load: bool,
+    /// With to_load: stands for the pieces to come. Who names the same goes on with the same keyspace, or finds it
+    /// SERVING. With 0 there must be none of the name.
+    #[prost(uint64, tag = "5")]
+    pub load_id: u64,
     /// On so many members, up to 7; 0 is on all, for good.
     #[prost(uint64, tag = "4")]
     pub copies: u64,
@@ -174,6 +178,12 @@ pub struct KeyspaceDeleteRequest {
     /// Without the day in which it can be called back.
     #[prost(bool, tag = "2")]
     pub now: bool,
+    /// Unless 0: no other keyspace that has the name by now.
+    #[prost(uint64, tag = "3")]
+    pub cluster_id: u64,
+    /// For who gives a load up: one that is whole by now stays, and counts as not there.
+    #[prost(bool, tag = "4")]
+    pub only_loading: bool,
 }
 impl ::prost::Name for KeyspaceDeleteRequest {
     const NAME: &'static str = "KeyspaceDeleteRequest";
@@ -186,7 +196,11 @@ impl ::prost::Name for KeyspaceDeleteRequest {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyspaceDeleteResponse {}
+pub struct KeyspaceDeleteResponse {
+    /// False if it is gone already, or never was.
+    #[prost(bool, tag = "1")]
+    pub was_there: bool,
+}
 impl ::prost::Name for KeyspaceDeleteResponse {
     const NAME: &'static str = "KeyspaceDeleteResponse";
     const PACKAGE: &'static str = "quorate";

@@ -421,7 +421,7 @@ impl World {
                     let delay = 1 + self.somebody_returns(group);
                     // At once, or by way of the time in which it could be called back.
                     let command = match self.chaos.roster.rng.chance(1, 2) {
-                        true => RootCommand::DestroyKeyspace { group, only_deleted: false },
+                        true => RootCommand::DestroyKeyspace { group, only_in: None },
                         false => in_phase(group, Phase::Deleted),
                     };
                     self.ask_catalogue_in(delay, fault, command);

@@ -135,5 +135,5 @@ impl World {
 
 fn creation(number: u64, copies: u64) -> PlaceCommand {
     let name = format!("placed-{number}");
-    PlaceCommand::Create { name, quota_bytes: 0, to_load: false, copies, away: Members::new() }
+    PlaceCommand::Create { name, quota_bytes: 0, load: None, copies, away: Members::new() }
 }

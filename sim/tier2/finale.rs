@@ -89,10 +89,9 @@ impl Finale {
             for tenant in living {
                 tenants.push(tenant.await.expect("nobody ends it")?);
             }
-            match &tenants[..] {
-                [one, other] => one.flood(other).await,
-                _ => Ok(()),
-            }
+            let [one, other] = &mut tenants[..] else { return Ok(()) };
+            one.flood(other).await?;
+            other.fill(one).await
         })
         .await?;
         if world.plan.on(Fault::ForeignPeer) {

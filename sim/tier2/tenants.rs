@@ -17,6 +17,7 @@ use bytes::{Bytes, BytesMut};
 use quorate::api::errors;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb, quorate as own};
@@ -30,8 +31,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use tokio_stream::StreamExt as _;
-use tonic::Status;
 use tonic::codegen::BoxFuture;
+use tonic::{Status, Streaming};
 
 pub const TENANTS: u64 = 2;
 /// Its version is the number of writes.
@@ -129,26 +130,23 @@ impl Tenant {
 
     async fn create(&self, to_load: bool) -> own::Keyspace {
         self.world.story.fired(Fault::GroupCreate);
-        self.insist("is created", |line| {
-            let (mut client, name, copies) =
-                (KeyspacesClient::new(line), self.name.clone(), self.copies);
-            Box::pin(async move {
-                let create = own::KeyspaceCreateRequest {
-                    name: name.clone(),
-                    to_load,
-                    copies,
-                    ..Default::default()
-                };
-                done_or(client.create(create).await, &ApiError::KeyspaceExists)?;
-                Ok(client
-                    .list(own::KeyspaceListRequest { name })
-                    .await?
-                    .into_inner()
-                    .keyspaces
-                    .remove(0))
-            })
-        })
-        .await
+        let (name, copies, load_id) = (self.name.clone(), self.copies, self.revision() as u64);
+        let create = own::KeyspaceCreateRequest { name, to_load, load_id, copies, quota_bytes: 0 };
+        let ask = |line| -> BoxFuture<_, Status> {
+            let create = create.clone();
+            Box::pin(async { KeyspacesClient::new(line).create(create).await })
+        };
+        self.insist("is created", ask).await.into_inner()
+    }
+
+    /// Whether it was there.
+    async fn delete(&self, delete: own::KeyspaceDeleteRequest) -> bool {
+        let delete = own::KeyspaceDeleteRequest { now: self.draw(2) == 0, ..delete };
+        let ask = |line| -> BoxFuture<_, Status> {
+            let delete = delete.clone();
+            Box::pin(async { KeyspacesClient::new(line).delete(delete).await })
+        };
+        self.insist("deletes", ask).await.into_inner().was_there
     }
 
     async fn change(&self, change: own::KeyspaceChangeRequest) {
@@ -303,23 +301,83 @@ impl Tenant {
             }
         }
         self.world.story.mattered(Fault::GroupCreate);
-        let delete = own::KeyspaceDeleteRequest { name: source, now: self.draw(2) == 0 };
-        self.insist("deletes its source", |line| {
-            let delete = delete.clone();
-            Box::pin(async {
-                done_or(
-                    KeyspacesClient::new(line).delete(delete).await,
-                    &ApiError::KeyspaceNotFound,
-                )
-            })
-        })
-        .await;
+        // What is asked again, or late, changes nothing.
+        is_its_own(&name, &self.create(true).await.cluster_id, &cluster_id)?;
+        for (cluster_id, only_loading) in [(!cluster_id, false), (cluster_id, true)] {
+            let late = own::KeyspaceDeleteRequest {
+                name: name.clone(),
+                cluster_id,
+                only_loading,
+                now: false,
+            };
+            is_its_own(&name, &self.delete(late).await, &false)?;
+        }
+        for _ in 0..1 + self.draw(2) {
+            self.delete(own::KeyspaceDeleteRequest { name: source.clone(), ..Default::default() })
+                .await;
+        }
         self.look().await
     }
 
     async fn is_closed(&self, what: &str, token: Option<String>) -> Checked {
         let line = self.any_line().within(&self.name).with_token(token);
         is_refused(&self.name, what, self.once(read(line, everything(0, true))).await.ok())
+    }
+
+    async fn grant(&self, id: i64) {
+        self.inside("is granted a lease", id, |line, id| {
+            Box::pin(async move { done_or(grant(line, id).await, &ApiError::LeaseExists) })
+        })
+        .await;
+    }
+
+    /// In the calm: it has as much as it may, is refused more, and its neighbour is not.
+    pub async fn fill(&mut self, neighbour: &mut Tenant) -> Checked {
+        while self.writes.len() < KEYS {
+            self.write().await?;
+        }
+        self.grant(1).await;
+        let (keys, leases, watchers) = (Some(KEYS as u64 + 1), Some(1), Some(1));
+        let limits = Some(own::KeyspaceLimits { keys, leases, watchers, ..Default::default() });
+        self.change_everywhere(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
+        let key = self.inside("adds a key", "more", |line, key| {
+            is_taken(put(line, key), ApiError::TooManyKeys)
+        });
+        is_limited(&self.name, "a key", key.await)?;
+        let lease = self.inside("adds a lease", 2, |line, id| {
+            is_taken(grant(line, id), ApiError::TooManyLeases)
+        });
+        is_limited(&self.name, "a lease", lease.await)?;
+        is_limited(&self.name, "a watcher", self.inside("watches twice", (), watch_twice).await)?;
+        self.write().await?;
+        // The watchers that have gone may count for a while.
+        let limits = Some(own::KeyspaceLimits { watchers: Some(0), ..Default::default() });
+        let change =
+            own::KeyspaceChangeRequest { limits, quota_bytes: Some(1), ..Default::default() };
+        self.change_everywhere(change).await;
+        let bytes = self
+            .inside("adds bytes", COUNT, |line, key| is_taken(put(line, key), ApiError::NoSpace));
+        is_limited(&self.name, "a write", bytes.await)?;
+        neighbour.grant(1).await;
+        neighbour.grant(2).await;
+        neighbour.write().await
+    }
+
+    /// Until every member has heard of the change, and of all that the keyspace holds.
+    async fn change_everywhere(&self, change: own::KeyspaceChangeRequest) {
+        self.change(change).await;
+        for host in 0..self.world.plan.members {
+            self.insist("waits for a member", |_| {
+                let line = Line::new(self.world.clone(), host, self.rng.clone());
+                let (own, has_users) = (line.clone().within(&self.name), self.has_users);
+                Box::pin(async move {
+                    read(line, everything(0, false)).await?;
+                    let token = if has_users { Some(sign_in(own.clone()).await?) } else { None };
+                    read(own.with_token(token), everything(0, false)).await
+                })
+            })
+            .await;
+        }
     }
 
     /// In the calm: it asks one member for far more than its rate, and its neighbour asks the same member meanwhile.
@@ -374,6 +432,11 @@ fn is_refused(name: &str, what: &str, told: Option<Vec<Row>>) -> Checked {
     Ok(())
 }
 
+fn is_limited(name: &str, what: &str, was_taken: bool) -> Checked {
+    ensure!(!was_taken, "tenant-limit", "{name} has got {what} beyond its limit");
+    Ok(())
+}
+
 /// Of a flood so many were `served` within `took_us`, and the neighbour after `beside_us`.
 fn is_fair(served: u64, took_us: u64, beside_us: Option<u64>) -> Checked {
     // A tenth of a second is saved up, and a member's clock may go fast.
@@ -389,6 +452,7 @@ fn is_fair(served: u64, took_us: u64, beside_us: Option<u64>) -> Checked {
 /// Negative controls.
 pub fn self_check() {
     control("tenant-content", |spoilt| is_its_own("a", &spoilt, &false));
+    control("tenant-limit", |spoilt| is_limited("a", "a key", spoilt));
     control("tenant-admitted", |spoilt| is_refused("a", "all", spoilt.then(Vec::new)));
     control("tenant-share", |spoilt| is_fair(if spoilt { 80 } else { 22 }, SECOND, Some(MS)));
     control("tenant-share", |spoilt| is_fair(22, SECOND, Some(if spoilt { SECOND } else { MS })));
@@ -398,6 +462,26 @@ pub fn self_check() {
 fn done_or<T>(told: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
     told.map(drop)
         .or_else(|status| (status.message() == errors::row(error).1).then_some(()).ok_or(status))
+}
+
+/// False for that refusal; after any other it is asked again.
+fn is_taken(asked: BoxFuture<(), Status>, refusal: ApiError) -> BoxFuture<bool, Status> {
+    Box::pin(async move {
+        let told = asked.await;
+        let is_taken = told.is_ok();
+        done_or(told, &refusal).map(|()| is_taken)
+    })
+}
+
+fn put(line: Line, key: &'static str) -> BoxFuture<(), Status> {
+    let put = pb::PutRequest { key: key.into(), ..Default::default() };
+    Box::pin(async { KvClient::new(line).put(put).await.map(drop) })
+}
+
+/// For longer than any seed lasts.
+fn grant(line: Line, id: i64) -> BoxFuture<(), Status> {
+    let grant = pb::LeaseGrantRequest { id, ttl: 1_000_000 };
+    Box::pin(async move { LeaseClient::new(line).lease_grant(grant).await.map(drop) })
 }
 
 fn everything(revision: i64, serializable: bool) -> pb::RangeRequest {
@@ -420,19 +504,40 @@ fn read(line: Line, range: pb::RangeRequest) -> BoxFuture<Vec<Row>, Status> {
     })
 }
 
-/// From the beginning.
-fn watch(line: Line, until: i64) -> BoxFuture<Vec<Row>, Status> {
+/// So many watchers of everything on one stream.
+async fn watchers(
+    line: Line,
+    count: usize,
+    start_revision: i64,
+) -> Result<Streaming<pb::WatchResponse>, Status> {
     let create = pb::WatchCreateRequest {
         key: "\0".into(),
         range_end: "\0".into(),
-        start_revision: 1,
+        start_revision,
         ..Default::default()
     };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    let requests =
-        tokio_stream::once(pb::WatchRequest { request_union }).chain(tokio_stream::pending());
+    let requests = tokio_stream::iter(vec![pb::WatchRequest { request_union }; count]);
+    Ok(WatchClient::new(line).watch(requests.chain(tokio_stream::pending())).await?.into_inner())
+}
+
+/// Whether both are taken.
+fn watch_twice(line: Line, (): ()) -> BoxFuture<bool, Status> {
+    Box::pin(async {
+        let (mut answers, mut taken) = (watchers(line, 2, 0).await?, Vec::new());
+        while taken.len() < 2 {
+            let told =
+                answers.message().await?.ok_or_else(|| Status::unknown("the stream ended"))?;
+            taken.extend(told.created.then_some(!told.canceled));
+        }
+        Ok(taken == [true; 2])
+    })
+}
+
+/// From the beginning.
+fn watch(line: Line, until: i64) -> BoxFuture<Vec<Row>, Status> {
     Box::pin(async move {
-        let mut answers = WatchClient::new(line).watch(requests).await?.into_inner();
+        let mut answers = watchers(line, 1, 1).await?;
         let mut rows: Vec<Row> = Vec::new();
         while rows.last().is_none_or(|last| last.2 < until) {
             let told =

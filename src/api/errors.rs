@@ -82,7 +82,7 @@ table! {
     DowngradeInProgress => FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
     /// Unavailable would have etcd's clients ask again at once, and for ever.
     KeyspaceNotFound => NotFound, "quorate: keyspace not found";
-    KeyspaceExists => AlreadyExists, "quorate: a keyspace of this name exists, with another quota or phase";
+    KeyspaceExists => AlreadyExists, "quorate: a keyspace of this name exists, with another quota, phase, number of copies or origin";
     /// It comes back: whoever watches or keeps a lease goes on then.
     KeyspaceSuspended => Unavailable, "quorate: keyspace is suspended";
     BadKeyspaceName => InvalidArgument, "quorate: a keyspace's name has up to 63 of a-z, 0-9 and inner hyphens, and is not \"default\"";

@@ -221,7 +221,7 @@ impl Contents {
             removed = root.removed.iter().copied().collect();
             for &group in listed.keys() {
                 let view = view(&node.of_group(group).ok_or(ApiError::KeyspaceElsewhere)?)?;
-                if !view.is_whole(root.catalogue.groups[&group].was_made_to_load) {
+                if !view.is_whole(root.catalogue.groups[&group].load.is_some()) {
                     return Err(ApiError::KeyspaceLoading);
                 }
                 groups.push((group, view));

@@ -124,11 +124,18 @@ impl RestoreSource for Source {
 }
 
 impl Sum {
-    pub fn check(&self) -> Result<(), RestoreError> {
-        let path = self.file.path().to_path_buf();
+    /// As the file's end has it.
+    pub fn stated(&self) -> Result<[u8; SHA256_OUTPUT_LEN], RestoreError> {
         if !self.is_there {
-            return Err(RestoreError::NoSum { path });
+            return Err(RestoreError::NoSum { path: self.file.path().to_path_buf() });
         }
+        let mut stated = [0; SHA256_OUTPUT_LEN];
+        self.file.read_exact_at(&mut stated, self.bytes)?;
+        Ok(stated)
+    }
+
+    pub fn check(&self) -> Result<(), RestoreError> {
+        let (path, expected) = (self.file.path().to_path_buf(), self.stated()?);
         let mut sum = Context::new(&SHA256);
         let mut buffer = vec![0; READ_BYTES];
         let mut at = 0;
@@ -138,8 +145,6 @@ impl Sum {
             sum.update(&buffer[..wanted]);
             at += wanted as u64;
         }
-        let mut expected = [0; SHA256_OUTPUT_LEN];
-        self.file.read_exact_at(&mut expected, self.bytes)?;
         let found = sum.finish();
         if found.as_ref() == expected {
             return Ok(());

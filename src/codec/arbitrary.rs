@@ -8,7 +8,7 @@ use crate::types::command::{
     CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, RootCommand, SortOrder, SortTarget, TxnRequest,
 };
-use crate::types::keyspace::Limit;
+use crate::types::keyspace::{Limit, LoadId};
 use crate::types::load::{End, Piece, Version};
 use crate::types::message::{Message, MessageBody, RejectHint, SnapshotMeta};
 use crate::types::placement::{PlaceCommand, Reason, Stage};
@@ -325,7 +325,7 @@ fn place_command() -> impl Strategy<Value = PlaceCommand> {
             0 => PlaceCommand::Create {
                 name,
                 quota_bytes: a,
-                to_load: c < d,
+                load: (c < d).then_some(LoadId(c % 2 * d)),
                 copies: b,
                 away: members,
             },
@@ -356,11 +356,12 @@ fn root_command() -> impl Strategy<Value = RootCommand> {
                 RootCommand::ChangeKeyspace { group: GroupId(id), quota_bytes, phase }
             }
         ),
-        (any::<u64>(), any::<bool>()).prop_map(|(id, only_deleted)| {
-            RootCommand::DestroyKeyspace { group: GroupId(id), only_deleted }
+        (any::<u64>(), option::of(phase())).prop_map(|(id, only_in)| {
+            RootCommand::DestroyKeyspace { group: GroupId(id), only_in }
         }),
-        (".{0,8}", any::<u64>())
-            .prop_map(|(name, quota_bytes)| RootCommand::CreateToLoad { name, quota_bytes }),
+        (".{0,8}", any::<u64>(), option::of(any::<u64>())).prop_map(|(name, quota_bytes, id)| {
+            RootCommand::CreateToLoad { name, quota_bytes, load: LoadId(id.unwrap_or(0)) }
+        }),
         any::<u64>().prop_map(|id| RootCommand::KeyspaceLoaded { group: GroupId(id) }),
         (any::<u64>(), vec((proptest::sample::select(Limit::ALL), any::<u64>()), 0..3))
             .prop_map(|(id, limits)| RootCommand::LimitKeyspace { group: GroupId(id), limits }),

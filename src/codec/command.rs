@@ -8,6 +8,7 @@
 //! checks again, because the bytes may come from a peer or a disk.
 
 use super::auth::{decode_auth, encode_auth};
+use super::keyspace::decode_load_id;
 use super::load::{decode_piece, encode_piece};
 use super::placement::{decode_place, encode_place};
 use super::reader::{DecodeError, Reader};
@@ -19,8 +20,9 @@ use crate::types::command::{
     CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, RootCommand, SortOrder, SortTarget, TxnRequest,
 };
+use crate::types::keyspace::LoadId;
 use crate::types::{
-    GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, RequestId, Term, limits,
+    GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, Phase, RequestId, Term, limits,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -47,6 +49,12 @@ const CREATE_TO_LOAD: u8 = 18;
 const LOAD: u8 = 19;
 const KEYSPACE_LOADED: u8 = 20;
 const PLACE: u8 = 21;
+const CREATE_TO_LOAD_WITH_ID: u8 = 22;
+
+// When a keyspace is destroyed.
+const IN_ANY_PHASE: u8 = 0;
+const IF_DELETED: u8 = 1;
+const IN_PHASE: u8 = 2;
 
 /// Who speaks of a lease.
 const NO_LEADER: u8 = 0;
@@ -244,10 +252,13 @@ fn encode_root(command: &RootCommand, out: &mut BytesMut) {
             put_bytes(out, name.as_bytes());
             put_varint(out, *quota_bytes);
         }
-        RootCommand::CreateToLoad { name, quota_bytes } => {
-            out.put_u8(CREATE_TO_LOAD);
+        RootCommand::CreateToLoad { name, quota_bytes, load } => {
+            out.put_u8(if load.0 > 0 { CREATE_TO_LOAD_WITH_ID } else { CREATE_TO_LOAD });
             put_bytes(out, name.as_bytes());
             put_varint(out, *quota_bytes);
+            if load.0 > 0 {
+                put_varint(out, load.0);
+            }
         }
         RootCommand::KeyspaceLoaded { group } => {
             out.put_u8(KEYSPACE_LOADED);
@@ -270,10 +281,14 @@ fn encode_root(command: &RootCommand, out: &mut BytesMut) {
             put_bool(out, phase.is_some());
             phase.iter().for_each(|phase| out.put_u8(phase.number()));
         }
-        RootCommand::DestroyKeyspace { group, only_deleted } => {
+        RootCommand::DestroyKeyspace { group, only_in } => {
             out.put_u8(DESTROY_KEYSPACE);
             put_varint(out, group.0);
-            put_bool(out, *only_deleted);
+            match only_in {
+                None => out.put_u8(IN_ANY_PHASE),
+                Some(Phase::Deleted) => out.put_u8(IF_DELETED),
+                Some(phase) => out.put_slice(&[IN_PHASE, phase.number()]),
+            }
         }
         RootCommand::Place(command) => {
             out.put_u8(PLACE);
@@ -299,9 +314,10 @@ fn decode_root(tag: u8, r: &mut Reader<'_>) -> Result<Option<RootCommand>, Decod
             name: r.string("keyspace's name")?,
             quota_bytes: r.varint("quota")?,
         },
-        CREATE_TO_LOAD => RootCommand::CreateToLoad {
+        tag @ (CREATE_TO_LOAD | CREATE_TO_LOAD_WITH_ID) => RootCommand::CreateToLoad {
             name: r.string("keyspace's name")?,
             quota_bytes: r.varint("quota")?,
+            load: if tag == CREATE_TO_LOAD { LoadId(0) } else { decode_load_id(r)? },
         },
         KEYSPACE_LOADED => RootCommand::KeyspaceLoaded { group: GroupId(r.varint("group id")?) },
         LIMIT_KEYSPACE => RootCommand::LimitKeyspace {
@@ -317,7 +333,12 @@ fn decode_root(tag: u8, r: &mut Reader<'_>) -> Result<Option<RootCommand>, Decod
         },
         DESTROY_KEYSPACE => RootCommand::DestroyKeyspace {
             group: GroupId(r.varint("group id")?),
-            only_deleted: r.bool("whether only if deleted")?,
+            only_in: match r.u8("condition")? {
+                IN_ANY_PHASE => None,
+                IF_DELETED => Some(Phase::Deleted),
+                IN_PHASE => Some(r.variant("phase", "a known phase")?),
+                _ => return Err(r.error("a known condition")),
+            },
         },
         PLACE => RootCommand::Place(decode_place(r)?),
         SET_DOWNGRADE => RootCommand::SetDowngrade { target: r.string("target version")? },

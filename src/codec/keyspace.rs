@@ -7,7 +7,7 @@
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
 use super::varint::{put_bytes, put_varint};
-use crate::types::keyspace::{Limit, Limits};
+use crate::types::keyspace::{Limit, Limits, LoadId};
 use crate::types::{KeyspaceInfo, Phase};
 use bytes::{BufMut, BytesMut};
 
@@ -30,6 +30,25 @@ pub fn decode_keyspace(r: &mut Reader<'_>) -> Result<KeyspaceInfo, DecodeError> 
         phase: r.variant("keyspace's phase", "a known phase")?,
         limits: decode_limits(r)?,
     })
+}
+
+/// 0 without a load, 1 for one without an id, or 2 and the id.
+pub fn encode_load(load: Option<LoadId>, out: &mut BytesMut) {
+    out.put_u8(load.map_or(0, |id| 1 + u8::from(id.0 > 0)));
+    load.iter().filter(|id| id.0 > 0).for_each(|id| put_varint(out, id.0));
+}
+
+pub fn decode_load(r: &mut Reader<'_>) -> Result<Option<LoadId>, DecodeError> {
+    match r.u8("kind of load")? {
+        0 => Ok(None),
+        1 => Ok(Some(LoadId(0))),
+        2 => decode_load_id(r).map(Some),
+        _ => Err(r.error("a known kind of load")),
+    }
+}
+
+pub(super) fn decode_load_id(r: &mut Reader<'_>) -> Result<LoadId, DecodeError> {
+    Some(r.varint("load id")?).filter(|id| *id > 0).map(LoadId).ok_or_else(|| r.error("a load id"))
 }
 
 fn decode_limits(r: &mut Reader<'_>) -> Result<Limits, DecodeError> {

@@ -1,6 +1,7 @@
 //! Placements, sites and their commands: the fields in the order of their types, numbers as varints, a set of
 //! members as its count and its ids.
 
+use super::keyspace::{decode_load, encode_load};
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
 use super::varint::{put_bool, put_bytes, put_varint};
@@ -81,10 +82,12 @@ pub fn decode_site(r: &mut Reader<'_>) -> Result<Site, DecodeError> {
 
 pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
     match command {
-        PlaceCommand::Create { name, quota_bytes, to_load, copies, away } => {
+        PlaceCommand::Create { name, quota_bytes, load, copies, away } => {
             put_varint(out, 1);
             put_bytes(out, name.as_bytes());
-            put_numbers(out, &[*quota_bytes, u64::from(*to_load), *copies]);
+            put_varint(out, *quota_bytes);
+            encode_load(*load, out);
+            put_varint(out, *copies);
             encode_members(away, out);
         }
         PlaceCommand::Want { group, copies, pins } => {
@@ -124,7 +127,7 @@ pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
         1 => PlaceCommand::Create {
             name: r.string("keyspace's name")?,
             quota_bytes: r.varint("quota")?,
-            to_load: r.bool("whether it is to be loaded")?,
+            load: decode_load(r)?,
             copies: r.varint("copies")?,
             away: decode_members(r)?,
         },

@@ -12,13 +12,12 @@
 
 use super::root::{RootState, row};
 use crate::btree::Tree;
-use crate::codec::keyspace::{decode_keyspace, encode_keyspace};
+use crate::codec::keyspace::{decode_keyspace, decode_load, encode_keyspace, encode_load};
 use crate::codec::placement::{
     decode_members, decode_placement, decode_site, encode_members, encode_placement, encode_site,
 };
 use crate::codec::reader::Reader;
-use crate::codec::varint::put_bool;
-use crate::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
+use crate::types::keyspace::{DEFAULT_KEYSPACE, LoadId, is_keyspace_name};
 use crate::types::placement::{Placement, Site};
 use crate::types::reply::RootReply;
 use crate::types::{ApiError, GroupId, KeyspaceInfo, NodeId, Phase, StorageError, limits};
@@ -32,8 +31,8 @@ pub struct Listed {
     /// The voters it was born with. Thousands have the same, and share them.
     pub born: Arc<BTreeSet<NodeId>>,
     pub keyspace: KeyspaceInfo,
-    /// A replica that has nothing yet is then not an empty keyspace without users, but one that lags.
-    pub was_made_to_load: bool,
+    /// What it was made for. A replica that has nothing yet is then not an empty keyspace without users, but one that lags.
+    pub load: Option<LoadId>,
     /// `None` is on every member.
     pub placement: Option<Box<Placement>>,
 }
@@ -125,15 +124,16 @@ impl Catalogue {
                     0 => unnamed(GroupId(id)),
                     _ => decode_keyspace(&mut reader).map_err(|error| error.what)?,
                 };
-                let was_made_to_load = reader.remaining() > 0
-                    && reader.bool("whether it was loaded").map_err(|error| error.what)?;
+                let load = match reader.remaining() {
+                    0 => None,
+                    _ => decode_load(&mut reader).map_err(|error| error.what)?,
+                };
                 let placement = match reader.remaining() {
                     0 => None,
                     _ => Some(Box::new(decode_placement(&mut reader).map_err(|error| error.what)?)),
                 };
                 self.has_placed |= placement.is_some();
-                let listed =
-                    Listed { born: self.shared(born), keyspace, was_made_to_load, placement };
+                let listed = Listed { born: self.shared(born), keyspace, load, placement };
                 self.groups.insert(GroupId(id), Arc::new(listed));
             }
             SITE => {
@@ -161,11 +161,11 @@ impl Catalogue {
 
     pub(super) fn store(&self, tree: &mut Tree, group: GroupId) -> Result<(), StorageError> {
         match self.groups.get(&group).map(Arc::as_ref) {
-            Some(Listed { born, keyspace, was_made_to_load, placement }) => {
+            Some(Listed { born, keyspace, load, placement }) => {
                 let mut out = BytesMut::new();
                 encode_members(born, &mut out);
                 encode_keyspace(keyspace, &mut out);
-                put_bool(&mut out, *was_made_to_load);
+                encode_load(*load, &mut out);
                 placement.iter().for_each(|it| encode_placement(it, &mut out));
                 tree.put(&row(GROUP, group.0), out.freeze(), true)?
             }
@@ -195,21 +195,23 @@ impl RootState {
         tree: &mut Tree,
         name: String,
         quota_bytes: u64,
-        phase: Phase,
+        load: Option<LoadId>,
         placement: Option<Placement>,
     ) -> Verdict<GroupId> {
         if !is_keyspace_name(&name) {
             return Ok(Err(ApiError::BadKeyspaceName));
         }
+        let phase = if load.is_some() { Phase::Loading } else { Phase::Serving };
         let keyspace = KeyspaceInfo { name, quota_bytes, phase, ..KeyspaceInfo::default() };
         if let Some(group) = self.catalogue.find(&keyspace.name) {
             // Whoever asks twice, because the first answer got lost, has what was asked for.
-            // Not so who loads: the pieces of two would be mixed.
-            let there = &self.catalogue.groups[&group].keyspace;
+            // Who loads must bring the same pieces: those of two would be mixed.
+            let Listed { keyspace: there, load: loaded, .. } = &*self.catalogue.groups[&group];
             let copies = |it: Option<&Placement>| it.map(|it| it.copies);
             let is_same = copies(self.catalogue.placement(group)) == copies(placement.as_ref())
-                && (there.quota_bytes, there.phase) == (quota_bytes, phase)
-                && phase != Phase::Loading;
+                && there.quota_bytes == quota_bytes
+                && (there.phase == phase || there.phase == Phase::Serving)
+                && load.is_none_or(|id| id.0 > 0 && *loaded == load);
             return Ok(if is_same { Ok(group) } else { Err(ApiError::KeyspaceExists) });
         }
         if self.catalogue.groups.len() >= limits::GROUPS_MAX {
@@ -226,7 +228,7 @@ impl RootState {
         let listed = Listed {
             born: self.catalogue.shared(born),
             keyspace,
-            was_made_to_load: phase == Phase::Loading,
+            load,
             placement: placement.map(Box::new),
         };
         self.catalogue.groups.insert(group, Arc::new(listed));
@@ -252,11 +254,10 @@ impl RootState {
         &mut self,
         tree: &mut Tree,
         group: GroupId,
-        only_deleted: bool,
+        only_in: Option<Phase>,
     ) -> Verdict<()> {
-        let phase = self.catalogue.phase(group);
-        if only_deleted && phase != Phase::Deleted || self.catalogue.groups.remove(&group).is_none()
-        {
+        let is_spared = only_in.is_some_and(|phase| phase != self.catalogue.phase(group));
+        if is_spared || self.catalogue.groups.remove(&group).is_none() {
             return Ok(Err(ApiError::KeyspaceNotFound));
         }
         let has_placed = self.catalogue.placements().next().is_some();
@@ -279,6 +280,39 @@ mod tests {
     }
 
     #[test]
+    fn a_load_goes_on_only_under_its_own_id() {
+        let (mut root, mut tree) = root();
+        let mut run = |command| root.run(&mut tree, LogIndex(2), command).expect("no disk");
+        let create = |name: &str, id| RootCommand::CreateToLoad {
+            name: name.to_string(),
+            quota_bytes: 0,
+            load: LoadId(id),
+        };
+        let (made, exists) = (run(create("a", 7)), Err(ApiError::KeyspaceExists));
+        run(create("b", 0)).expect("a new one");
+        assert_eq!(run(create("b", 0)), exists, "without an id nobody knows what comes");
+        for _ in ["while it is loaded", "and after that"] {
+            assert_eq!(run(create("a", 7)), made);
+            assert_eq!(
+                (run(create("a", 8)), run(create("a", 0))),
+                (exists.clone(), exists.clone())
+            );
+            run(RootCommand::KeyspaceLoaded { group: GroupId(2) }).expect("it is there");
+        }
+        let give_up =
+            RootCommand::DestroyKeyspace { group: GroupId(2), only_in: Some(Phase::Loading) };
+        assert_eq!(run(give_up), Err(ApiError::KeyspaceNotFound), "it is whole by now");
+        let phase = Some(Phase::Deleted);
+        run(RootCommand::ChangeKeyspace { group: GroupId(2), quota_bytes: None, phase })
+            .expect("it is there");
+        assert_eq!(run(create("a", 7)), exists);
+        assert_eq!(
+            RootState::load(&tree).expect("no disk").catalogue.groups,
+            root.catalogue.groups
+        );
+    }
+
+    #[test]
     fn a_keyspace_is_made_once_and_comes_back_as_it_was_changed() {
         let (mut root, mut tree) = root();
         let mut run = |command| root.run(&mut tree, LogIndex(2), command).expect("no disk");
@@ -292,17 +326,18 @@ mod tests {
         assert_eq!(run(create("default", 0)), Err(ApiError::BadKeyspaceName));
         let group = GroupId(2);
         let change = |phase| RootCommand::ChangeKeyspace { group, quota_bytes: None, phase };
-        let destroy = |only_deleted| RootCommand::DestroyKeyspace { group, only_deleted };
+        let destroy = |only_in| RootCommand::DestroyKeyspace { group, only_in };
         run(change(Some(Phase::Deleted))).expect("changed");
         assert_eq!(run(create("a", 5)), Err(ApiError::KeyspaceExists), "it can be called back");
         run(change(Some(Phase::Suspended))).expect("changed");
-        assert_eq!(run(destroy(true)), Err(ApiError::KeyspaceNotFound), "it was called back");
+        assert_eq!(
+            run(destroy(Some(Phase::Deleted))),
+            Err(ApiError::KeyspaceNotFound),
+            "it was called back"
+        );
         run(RootCommand::LimitKeyspace { group, limits: vec![(Limit::Leases, 9)] })
             .expect("changed");
         run(RootCommand::KeyspaceLoaded { group }).expect("it comes late, and changes nothing");
-        let to_load = || RootCommand::CreateToLoad { name: "b".to_string(), quota_bytes: 0 };
-        run(to_load()).expect("a new one");
-        assert_eq!(run(to_load()), Err(ApiError::KeyspaceExists));
         let loaded = RootState::load(&tree).expect("no disk").catalogue;
         assert_eq!(loaded, root.catalogue);
         let expected = KeyspaceInfo {
@@ -312,7 +347,7 @@ mod tests {
             limits: Limits([0, 9, 0, 0, 0]),
         };
         assert_eq!(loaded.listed()[&group], expected);
-        root.run(&mut tree, LogIndex(2), destroy(false)).expect("no disk").expect("it is there");
+        root.run(&mut tree, LogIndex(2), destroy(None)).expect("no disk").expect("it is there");
         assert!(root.catalogue.is_destroyed(group) && root.catalogue.find("a").is_none());
     }
 

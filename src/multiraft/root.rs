@@ -293,11 +293,11 @@ impl RootState {
             RootCommand::PublishMember { id, name, client_urls, incarnation } => {
                 self.publish(tree, id, name, client_urls, incarnation)?.map(|()| RootReply::Done)
             }
-            RootCommand::CreateKeyspace { name, quota_bytes } => self
-                .create_keyspace(tree, name, quota_bytes, Phase::Serving, None)?
-                .map(RootReply::Keyspace),
-            RootCommand::CreateToLoad { name, quota_bytes } => self
-                .create_keyspace(tree, name, quota_bytes, Phase::Loading, None)?
+            RootCommand::CreateKeyspace { name, quota_bytes } => {
+                self.create_keyspace(tree, name, quota_bytes, None, None)?.map(RootReply::Keyspace)
+            }
+            RootCommand::CreateToLoad { name, quota_bytes, load } => self
+                .create_keyspace(tree, name, quota_bytes, Some(load), None)?
                 .map(RootReply::Keyspace),
             RootCommand::KeyspaceLoaded { group } => {
                 self.change_keyspace(tree, group, |keyspace| {
@@ -317,8 +317,8 @@ impl RootState {
                     keyspace.phase = phase.unwrap_or(keyspace.phase);
                 })?
             }
-            RootCommand::DestroyKeyspace { group, only_deleted } => {
-                self.destroy_keyspace(tree, group, only_deleted)?.map(|()| RootReply::Done)
+            RootCommand::DestroyKeyspace { group, only_in } => {
+                self.destroy_keyspace(tree, group, only_in)?.map(|()| RootReply::Done)
             }
             RootCommand::Place(command) => self.place(tree, at, command)?,
             RootCommand::SetDowngrade { target } => {

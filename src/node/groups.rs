@@ -22,7 +22,7 @@ use crate::multiraft::snapshots::InstallStep;
 use crate::multiraft::turn::{BOOT_TERM, hard_state_at};
 use crate::raft::{self, Input, quorum};
 use crate::types::{
-    ApiError, ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, RootCommand,
+    ApiError, ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, Phase, RootCommand,
 };
 
 impl Core {
@@ -129,7 +129,7 @@ impl Core {
             if now >= *due {
                 // If it gets lost, once more after the time that a request has.
                 *due = now + self.config.request_ms();
-                let destroy = RootCommand::DestroyKeyspace { group, only_deleted: true };
+                let destroy = RootCommand::DestroyKeyspace { group, only_in: Some(Phase::Deleted) };
                 self.propose_inside(GroupId::ROOT, destroy, RequestKind::Proposal);
             }
         }

@@ -164,7 +164,7 @@ impl NodeHandle {
         if !self.has_state() {
             return Err(ApiError::KeyspaceElsewhere);
         }
-        if !self.view().is_whole(listed.was_made_to_load) {
+        if !self.view().is_whole(listed.load.is_some()) {
             return Err(ApiError::KeyspaceLoading);
         }
         self.slot.is_whole.store(true, Ordering::Release);

@@ -6,8 +6,8 @@
 
 use super::auth::{AuthCommand, Caller};
 use super::ids::{GroupId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Term};
-use super::keyspace::Limit;
 use super::keyspace::Phase;
+use super::keyspace::{Limit, LoadId};
 use super::load::Piece;
 use super::range::KeyRange;
 use bytes::Bytes;
@@ -121,10 +121,11 @@ pub enum RootCommand {
         name: String,
         quota_bytes: u64,
     },
-    /// The same in `Phase::Loading`, and only where there is none of the name.
+    /// The same in `Phase::Loading`.
     CreateToLoad {
         name: String,
         quota_bytes: u64,
+        load: LoadId,
     },
     /// It is served from now on, if it was being loaded.
     KeyspaceLoaded {
@@ -143,8 +144,8 @@ pub enum RootCommand {
     /// A keyspace and all that is in it goes away, on every node.
     DestroyKeyspace {
         group: GroupId,
-        /// Not if it was called back meanwhile.
-        only_deleted: bool,
+        /// Not if it was called back meanwhile, or loaded to its end.
+        only_in: Option<Phase>,
     },
     Place(super::placement::PlaceCommand),
     /// The version that the cluster is told to go down to; empty ends that.

@@ -75,7 +75,7 @@ pub enum ApiError {
     /// Users or roles have changed since the caller was told apart.
     AuthOldRevision,
     KeyspaceNotFound,
-    /// One of the name is there, with another quota or about to go.
+    /// One of the name is there, and is not what was asked for.
     KeyspaceExists,
     KeyspaceSuspended,
     BadKeyspaceName,

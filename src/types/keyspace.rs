@@ -33,6 +33,10 @@ impl Phase {
     }
 }
 
+/// What the creator of a keyspace calls the pieces that it is to be loaded with. 0 is like no other, not even itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoadId(pub u64);
+
 /// What a keyspace can be limited in, besides the bytes that it holds (`node::share`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {

@@ -1,5 +1,6 @@
 //! What the cluster agrees on about where keyspaces live. `multiraft::placement` says how it changes.
 
+use super::keyspace::LoadId;
 use super::{GroupId, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,7 +98,7 @@ pub struct Site {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaceCommand {
     /// As `CreateKeyspace` or `CreateToLoad`, on some members; not on those that its proposer finds `away`.
-    Create { name: String, quota_bytes: u64, to_load: bool, copies: u64, away: Members },
+    Create { name: String, quota_bytes: u64, load: Option<LoadId>, copies: u64, away: Members },
     /// The operator's wish.
     Want { group: GroupId, copies: u64, pins: Members },
     /// What is not named stays as it is.

@@ -5,7 +5,7 @@ use crate::harness::{Cluster, Member, Ran, free_port, http_get, tools, wait_serv
 use quorate::api::proto::etcdserverpb as pb;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 pub fn tool(name: &str, args: &[&str]) -> Ran {
@@ -496,7 +496,52 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     ctl(member, &["keyspace", "resume", "half"]).fails("is being restored");
     ok(member, &["snapshot", "save", &file]);
     ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
-    assert_eq!(ok(member, &["keyspace", "delete", "half"]), "Keyspace half is gone\n");
+    let delete = |id: u64| {
+        let told =
+            json("/v3/keyspace/delete", &format!(r#"{{"name": "half", "cluster_ID": "{id}"}}"#));
+        told.lines().last().expect("a body").to_string()
+    };
+    assert_eq!(delete(id ^ 1), "{}", "that is another one of the name");
+    assert_eq!(delete(id), r#"{"was_there":true}"#);
+    assert_eq!(delete(id), "{}", "asked again");
+    ctl(member, &["keyspace", "delete", "half"]).fails("keyspace not found");
+    assert!(json("/v3/keyspace/delete", r#"{"name": "default"}"#).contains("message"));
+}
+
+#[test]
+fn a_restore_that_was_killed_goes_on_with_the_same_file_alone() {
+    let cluster = Cluster::start("resumed", 1, &[]);
+    let member = &cluster.members[0];
+    let [file, other] =
+        ["a.db", "b.db"].map(|it| cluster.dir.path().join(it).display().to_string());
+    for n in 0..60 {
+        ok(member, &["put", &format!("k{n}"), &"v".repeat(100_000)]);
+    }
+    ok(member, &["snapshot", "save", &file]);
+    let whole = ok(member, &["get", "k", "--prefix"]);
+    ok(member, &["put", "k0", "later"]);
+    ok(member, &["snapshot", "save", &other]);
+
+    // A rate holds it up, unless it is done before that is set.
+    let mut names = (0..20).map(|n| format!("copy-{n}"));
+    let name = names.find(|name| {
+        let mut tool = Command::new(tools().join("quoratectl"));
+        tool.args(["--endpoints", &member.client(), "keyspace", "restore", name, &file]);
+        let mut tool = tool.stdout(Stdio::null()).spawn().expect("the tool starts");
+        let limit = ["keyspace", "limit", name, "--bytes-per-second=1kB"];
+        while ctl(member, &limit).code != 0 && tool.try_wait().expect("it is ours").is_none() {}
+        tool.kill().and_then(|()| tool.wait()).expect("it is ours");
+        row(member, name)[1] == "loading"
+    });
+    let name = &name.expect("one is killed before its end");
+    ok(member, &["keyspace", "limit", name, "--bytes-per-second=0"]);
+    let restore = |more: &[&str]| ctl(member, &[&["keyspace", "restore", name], more].concat());
+    restore(&[&other]).fails("a keyspace of this name exists");
+    restore(&[&file, "--rev=5"]).fails("a keyspace of this name exists");
+    assert_eq!(restore(&[&file]).code, 0);
+    assert!(ok(member, &["--keyspace", name, "get", "k", "--prefix"]) == whole);
+    restore(&[&file]).fails("was made of this before, and is left as it is");
+    assert_eq!(row(member, name)[1], "serving");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::io::Mono;
 use crate::node::NodeHandle;
 use crate::node::membership::keyspace_id;
 use crate::node::slots::Figures;
-use crate::types::keyspace::Limit;
+use crate::types::keyspace::{Limit, LoadId, is_keyspace_name};
 use crate::types::placement::PlaceCommand;
 use crate::types::reply::RootReply;
 use crate::types::{ApiError, Command, GroupId, KeyspaceInfo, NodeId, Phase, RootCommand};
@@ -53,6 +53,34 @@ impl KeyspacesService {
         self.node.root().catalogue.phase(group)
     }
 
+    async fn remove(&self, request: pb::KeyspaceDeleteRequest) -> Result<(), ApiError> {
+        let pb::KeyspaceDeleteRequest { name, now, cluster_id, only_loading } = request;
+        if !is_keyspace_name(&name) {
+            return Err(ApiError::BadKeyspaceName);
+        }
+        let group = self.find(&name).await?;
+        if cluster_id != 0 && cluster_id != keyspace_id(self.node.cluster_id(), group).0 {
+            return Err(ApiError::KeyspaceNotFound);
+        }
+        let destroy =
+            |only_in| self.node.propose_root(RootCommand::DestroyKeyspace { group, only_in });
+        // Half a keyspace is nothing to call back. Its last piece may be on its way, though.
+        if only_loading || self.phase(group) == Phase::Loading {
+            match destroy(Some(Phase::Loading)).await {
+                Err(ApiError::KeyspaceNotFound) if !only_loading => {}
+                done => return done.map(drop),
+            }
+        }
+        if now {
+            return destroy(None).await.map(drop);
+        }
+        let (quota_bytes, phase) = (None, Some(Phase::Deleted));
+        self.node
+            .propose_root(RootCommand::ChangeKeyspace { group, quota_bytes, phase })
+            .await
+            .map(drop)
+    }
+
     /// What is agreed on about a keyspace, and how it is here.
     fn told(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
         let root = self.node.root();
@@ -85,7 +113,7 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceCreateRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, copies } =
+        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, load_id, copies } =
             request.get_ref().clone();
         let members = self.node.members();
         let mut urls = members.iter().flat_map(|member| &member.client_urls);
@@ -93,19 +121,13 @@ impl Keyspaces for KeyspacesService {
             let why = format!("quorate: its clients would be in the default keyspace, at {url}");
             return Err(Status::invalid_argument(why));
         }
-        let command = match to_load {
-            _ if copies > 0 => {
+        let command = match to_load.then_some(LoadId(load_id)) {
+            load if copies > 0 => {
                 let away = self.away();
-                RootCommand::Place(PlaceCommand::Create {
-                    name,
-                    quota_bytes,
-                    to_load,
-                    copies,
-                    away,
-                })
+                RootCommand::Place(PlaceCommand::Create { name, quota_bytes, load, copies, away })
             }
-            true => RootCommand::CreateToLoad { name, quota_bytes },
-            false => RootCommand::CreateKeyspace { name, quota_bytes },
+            Some(load) => RootCommand::CreateToLoad { name, quota_bytes, load },
+            None => RootCommand::CreateKeyspace { name, quota_bytes },
         };
         let RootReply::Keyspace(group) = self.node.propose_root(command).await? else {
             unreachable!("a creation is answered with a group")
@@ -186,19 +208,11 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceDeleteRequest>,
     ) -> Result<Response<pb::KeyspaceDeleteResponse>, Status> {
-        let pb::KeyspaceDeleteRequest { name, now } = request.into_inner();
-        let group = self.find(&name).await?;
-        // Half a keyspace is nothing to call back.
-        let command = match now || self.phase(group) == Phase::Loading {
-            true => RootCommand::DestroyKeyspace { group, only_deleted: false },
-            false => RootCommand::ChangeKeyspace {
-                group,
-                quota_bytes: None,
-                phase: Some(Phase::Deleted),
-            },
+        let was_there = match self.remove(request.into_inner()).await {
+            Err(ApiError::KeyspaceNotFound) => false,
+            done => done.map(|()| true)?,
         };
-        self.node.propose_root(command).await?;
-        Ok(Response::new(pb::KeyspaceDeleteResponse {}))
+        Ok(Response::new(pb::KeyspaceDeleteResponse { was_there }))
     }
 
     async fn export(
@@ -232,11 +246,14 @@ impl Keyspaces for KeyspacesService {
         }
         let piece = decode_piece(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
         let is_last = piece.end.is_some();
-        match self.phase(group) {
+        let listed = self.node.root().catalogue.groups.get(&group).cloned();
+        let listed = listed.ok_or(ApiError::KeyspaceNotFound)?;
+        match listed.keyspace.phase {
+            _ if listed.load.is_none() => return Err(ApiError::BadPiece.into()),
             Phase::Loading => drop(within.propose(Command::Load(Box::new(piece))).await?),
-            // Its answer has got lost.
-            _ if is_last => {}
-            _ => return Err(ApiError::BadPiece.into()),
+            Phase::Deleted => return Err(ApiError::KeyspaceNotFound.into()),
+            // An answer has got lost, or somebody else with the same pieces was faster.
+            Phase::Serving | Phase::Suspended => {}
         }
         if is_last {
             self.node.propose_root(RootCommand::KeyspaceLoaded { group }).await?;

@@ -21,7 +21,7 @@ use crate::btree::Tree;
 use crate::types::placement::{COPIES_MAX, Members, PlaceCommand, Placement, Stage};
 use crate::types::prng::Prng;
 use crate::types::reply::RootReply;
-use crate::types::{ApiError, GroupId, LogIndex, NodeId, Phase, StorageError, Term};
+use crate::types::{ApiError, GroupId, LogIndex, NodeId, StorageError, Term};
 use plan::Planner;
 use std::sync::Arc;
 
@@ -97,11 +97,10 @@ impl RootState {
             {
                 Ok(Err(ApiError::BadCopies))
             }
-            PlaceCommand::Create { name, quota_bytes, to_load, copies, away } => {
+            PlaceCommand::Create { name, quota_bytes, load, copies, away } => {
                 let homes = Planner::new(self, &away, &Members::new()).first_homes(copies);
                 let placement = Placement { copies, natives: homes.clone(), ..at_home(homes) };
-                let phase = if to_load { Phase::Loading } else { Phase::Serving };
-                let made = self.create_keyspace(tree, name, quota_bytes, phase, Some(placement))?;
+                let made = self.create_keyspace(tree, name, quota_bytes, load, Some(placement))?;
                 Ok(made.map(RootReply::Keyspace))
             }
             PlaceCommand::Want { group, copies, pins } => {
@@ -190,7 +189,7 @@ impl RootState {
             };
             let done = match has(group) {
                 true => self.change_placement(tree, group, alone)?.map(drop),
-                false => self.destroy_keyspace(tree, group, false)?,
+                false => self.destroy_keyspace(tree, group, None)?,
             };
             done.expect("it is listed, and placed");
         }

@@ -35,7 +35,7 @@ impl Root {
 
     fn create(&mut self, name: &str, copies: u64, away: &[u64]) -> Result<(), ApiError> {
         let (name, away) = (name.to_string(), ids(away));
-        self.run(PlaceCommand::Create { name, quota_bytes: 0, to_load: false, copies, away })
+        self.run(PlaceCommand::Create { name, quota_bytes: 0, load: None, copies, away })
     }
 
     fn mark(&mut self, member: u64, zone: &str, is_drained: bool, is_full: bool) {

@@ -143,8 +143,8 @@ fn a_destroyed_groups_log_stays_while_the_newest_checkpoint_knows_the_group() {
     cluster.run(500);
     // The older checkpoint does not know the group, and when the newest is durable it is gone.
     let job = cluster.begin_checkpoint(id);
-    let destroyed = cluster
-        .ask(id, root(RootCommand::DestroyKeyspace { group: GroupId(2), only_deleted: false }));
+    let destroyed =
+        cluster.ask(id, root(RootCommand::DestroyKeyspace { group: GroupId(2), only_in: None }));
     cluster.wait(destroyed).expect("the group ends");
     cluster.finish_checkpoint(id, job);
     cluster.run(500);

@@ -40,7 +40,7 @@ fn writes_make_a_keyspace_heavy_for_a_while() {
     let command = RootCommand::Place(PlaceCommand::Create {
         name,
         quota_bytes: 0,
-        to_load: false,
+        load: None,
         copies: 1,
         away,
     });

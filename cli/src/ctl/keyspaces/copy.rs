@@ -14,7 +14,9 @@ use quorate::codec::load::encode_piece;
 use quorate::io::{Disk, OsDisk, biased_select};
 use quorate::node::{RestoreError, RestoreSource as _};
 use quorate::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::types::version::QUORATE_VERSION;
 use quorate::types::{GroupId, Phase};
+use ring::digest::{SHA256, digest};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -63,7 +65,7 @@ impl New {
     pub(super) async fn restore(&self, ctl: &Ctl, file: &Path, from: &str) -> Done {
         let source = backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)?;
         source.check_sum()?;
-        let Source::Snapshot(snapshot) = source else {
+        let (Some(sum), Source::Snapshot(snapshot)) = (source.sum(), source) else {
             return Err(format!("{} is a member's store, not a snapshot", file.display()).into());
         };
         let named = snapshot.listed()?.into_iter().find(|(_, keyspace)| keyspace.name == from);
@@ -77,14 +79,23 @@ impl New {
         };
         let pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
         let interrupted = interrupted()?;
-        let name = self.name.clone();
+        // All that the pieces depend on: the same command goes on with what a killed one has left.
+        let recipe = (sum.stated()?, from, self.rev, self.bump_revision, QUORATE_VERSION);
+        let recipe = digest(&SHA256, format!("{recipe:?}").as_bytes());
         let create = pb::KeyspaceCreateRequest {
-            name,
+            name: self.name.clone(),
             quota_bytes: self.quota,
             to_load: true,
+            load_id: u64::from_be_bytes(*recipe.as_ref().first_chunk().expect("32 bytes")),
             copies: self.copies,
         };
         let made = KeyspacesClient::new(ctl.member().await?).create(create).await?.into_inner();
+        if made.phase() != pb::KeyspacePhase::Loading {
+            // It may have been written since: whoever wants it as the file has it must not think that it is.
+            return Err(
+                format!("{} was made of this before, and is left as it is", made.name).into()
+            );
+        }
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
             loaded = load(ctl, made.clone(), pieces) => loaded,
@@ -137,13 +148,10 @@ fn is_final(status: &tonic::Status) -> bool {
     }
 }
 
-/// Removes what was begun, and no other keyspace that has its name by now.
+/// Removes what was begun, unless it is whole by now.
 async fn give_up(ctl: &Ctl, made: &pb::Keyspace) -> Done {
-    let mut client = KeyspacesClient::new(ctl.member().await?);
-    let name = made.name.clone();
-    let found = client.list(pb::KeyspaceListRequest { name: name.clone() }).await?.into_inner();
-    if found.keyspaces.iter().any(|keyspace| keyspace.cluster_id == made.cluster_id) {
-        client.delete(pb::KeyspaceDeleteRequest { name, now: false }).await?;
-    }
+    let (name, cluster_id) = (made.name.clone(), made.cluster_id);
+    let delete = pb::KeyspaceDeleteRequest { name, cluster_id, now: true, only_loading: true };
+    KeyspacesClient::new(ctl.member().await?).delete(delete).await?;
     Ok(())
 }

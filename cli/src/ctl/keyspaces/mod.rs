@@ -13,6 +13,7 @@ use quorate::api::proto::etcdserverpb::{AuthStatusRequest, AuthUserAddRequest, M
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::KeyspacePhase as Phase;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::types::ApiError;
 use quorate::types::auth::ROOT;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::collections::BTreeSet;
@@ -128,8 +129,8 @@ impl Keyspace {
                 let request = pb::KeyspaceCreateRequest {
                     name: name.clone(),
                     quota_bytes: *quota,
-                    to_load: false,
                     copies: *copies,
+                    ..Default::default()
                 };
                 let made = client.create(request).await?.into_inner();
                 if *owner { own(ctl, name).await } else { one(ctl, &made) }
@@ -169,8 +170,16 @@ impl Keyspace {
                 change(ctl, client, name, None, Some(Phase::Serving)).await
             }
             Keyspace::Delete { name, now } => {
-                let request = pb::KeyspaceDeleteRequest { name: name.clone(), now: *now };
+                let request = pb::KeyspaceDeleteRequest {
+                    name: name.clone(),
+                    now: *now,
+                    ..Default::default()
+                };
                 let reply = client.delete(request).await?.into_inner();
+                if !reply.was_there {
+                    // A person has more likely misspelt it than asked twice.
+                    return Err(tonic::Status::from(ApiError::KeyspaceNotFound).into());
+                }
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
                 let how = match *now
                     || left.is_err_and(|status| status.code() == tonic::Code::NotFound)
