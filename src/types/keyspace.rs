@@ -33,7 +33,8 @@ impl Phase {
     }
 }
 
-/// What the creator of a keyspace calls the pieces that it is to be loaded with. 0 is like no other, not even itself.
+/// What the creator of a keyspace calls the pieces that it is to be loaded with. 0 says nothing of them: who asks
+/// again with it is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
