@@ -7,6 +7,8 @@ use crate::harness::http_get;
 use crate::loads::{self, Load, VALUE_BYTES};
 use bytes::Bytes;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -47,17 +49,21 @@ pub async fn run(options: &Options, count: u64) {
     let each = cluster.heap_bytes().saturating_sub(alone) as f64 / count as f64;
     println!("memory after that start: {each:.0} B for each");
     let many = count.min(1_000);
-    for &writers in &options.clients {
-        let mut rates = [Vec::new(), Vec::new()];
-        for at in (0..options.rounds).flat_map(|round| crate::order(2, round)) {
-            rates[at].push(in_turn(&cluster, writers as u64, [1, many][at], options.seconds).await);
-            rest(&cluster, &["awake"]).await;
+    // A client knows one keyspace. Only a proxy would have a few connections for all.
+    for connections in [many, 10] {
+        for &writers in &options.clients {
+            let mut rates = [Vec::new(), Vec::new()];
+            for at in (0..options.rounds).flat_map(|round| crate::order(2, round)) {
+                let clients = clients(&cluster, many, connections, [1, many][at]).await;
+                rates[at].push(in_turn(clients, writers, options.seconds).await);
+                rest(&cluster, &["awake"]).await;
+            }
+            let share = crate::ratio(&rates[1], &rates[0], |rate| *rate);
+            let [one, all] = rates.map(crate::median);
+            println!(
+                "{writers} at a time on {connections} connections: {one:.0} puts/s to one, {all:.0} to {many} in turn: {share:.2}"
+            );
         }
-        let share = crate::ratio(&rates[1], &rates[0], |rate| *rate);
-        let [one, all] = rates.map(crate::median);
-        println!(
-            "{writers} writers: {one:.0} puts/s to one, {all:.0} to {many} in turn: {share:.2}"
-        );
     }
     if options.keys > 0 {
         neighbours(&cluster, options).await;
@@ -134,23 +140,43 @@ async fn lose_one(cluster: &mut Cluster) {
     rest(cluster, IN_USE).await;
 }
 
-/// Puts a second.
-async fn in_turn(cluster: &Cluster, count: u64, active: u64, seconds: f64) -> f64 {
+/// So many, spread over the members and over `keyspaces`. Each has written once: nothing is folded.
+async fn clients(
+    cluster: &Cluster,
+    count: u64,
+    connections: u64,
+    keyspaces: u64,
+) -> Rc<[Connection]> {
+    let mut open = Vec::new();
+    for n in 0..connections as usize {
+        // Not by its number alone, which has chosen the keyspace's leader as well.
+        open.push(connect(cluster, (n + n / 3) % 3).await);
+    }
+    let client = |n: u64| open[(n % connections) as usize].within(&name(n % keyspaces));
+    let clients: Rc<[Connection]> = (0..count).map(client).collect();
+    let mut first = JoinSet::new();
+    for (n, client) in (0..).zip(clients.iter().cloned()) {
+        first.spawn_local(async move { put(&client, n).await });
+    }
+    assert!(!first.join_all().await.contains(&false), "a client is refused");
+    clients
+}
+
+/// Puts a second of clients that overwrite a key of their own, one after the other and `at_a_time` of them at once.
+async fn in_turn(clients: Rc<[Connection]>, at_a_time: usize, seconds: f64) -> f64 {
     let end = Instant::now() + Duration::from_secs_f64(seconds);
+    let turn = Rc::new(Cell::new(0));
     let mut writers = JoinSet::new();
-    for first in 0..10 {
-        let member = connect(cluster, first % 3).await;
-        for writer in (first as u64..count).step_by(10) {
-            let member = member.clone();
-            writers.spawn_local(async move {
-                let mut done = 0;
-                while Instant::now() < end {
-                    let keyspace = member.within(&name((writer * active / count + done) % active));
-                    done += u64::from(put(&keyspace, writer).await);
-                }
-                done
-            });
-        }
+    for _ in 0..at_a_time {
+        let (clients, turn) = (clients.clone(), turn.clone());
+        writers.spawn_local(async move {
+            let mut done = 0;
+            while Instant::now() < end {
+                let n = turn.replace((turn.get() + 1) % clients.len());
+                done += u64::from(put(&clients[n], n as u64).await);
+            }
+            done
+        });
     }
     writers.join_all().await.iter().sum::<u64>() as f64 / seconds
 }
