@@ -4,14 +4,38 @@ use crate::plan::{MS, Plan};
 use crate::rules::control::control;
 use crate::rules::ensure;
 use crate::safety::Checked;
+use quorate::multiraft::RootState;
 use quorate::node::compactor::Retention;
-use quorate::types::GroupId;
+use quorate::types::keyspace::Limit;
+use quorate::types::prng::Prng;
+use quorate::types::{GroupId, Phase};
 use std::collections::BTreeMap;
 
 /// How much history is kept, in a third of the seeds: short enough for several compactions.
 pub fn retention_ms(plan: &Plan) -> Option<u64> {
     let mut draw = plan.stream("auto-compaction");
-    (draw.below(3) == 0).then(|| draw.between(10, 60) * plan.tick_us / MS)
+    (draw.below(3) == 0).then(|| some_ms(plan, &mut draw))
+}
+
+fn some_ms(plan: &Plan, draw: &mut Prng) -> u64 {
+    draw.between(10, 60) * plan.tick_us / MS
+}
+
+/// For one keyspace: a time of its own, all of its history, or what the others keep.
+pub fn some_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
+    match draw.below(4) {
+        0 => vec![(Limit::HistoryRevisions, u64::MAX)],
+        1 => vec![(Limit::HistoryMs, 0), (Limit::HistoryRevisions, 0)],
+        _ => vec![(Limit::HistoryMs, some_ms(plan, draw))],
+    }
+}
+
+/// For how long the group's history is kept by `root`; `None` is for ever.
+pub fn kept_ms(plan: &Plan, root: &RootState, group: GroupId) -> Option<u64> {
+    let Some(listed) = root.catalogue.groups.get(&group) else { return retention_ms(plan) };
+    let (limits, is_served) = (&listed.keyspace.limits, listed.keyspace.phase == Phase::Serving);
+    let is_shortened = is_served && limits.of(Limit::HistoryRevisions).is_none();
+    limits.of(Limit::HistoryMs).or(retention_ms(plan)).filter(|_| is_shortened)
 }
 
 pub fn retention(plan: &Plan) -> Option<Retention> {

@@ -99,6 +99,14 @@ impl Confs {
         made.iter().rev().find(|(at, _)| *at <= index).map(|(_, conf)| conf)
     }
 
+    /// Whether the member was in the group, and is not before the entry at `index`.
+    pub fn dropped(&self, group: GroupId, index: LogIndex, id: NodeId) -> bool {
+        let made = self.groups.get(&group).map_or(&[][..], |track| &track.made);
+        let before = made.iter().rev().filter(|(at, _)| *at < index);
+        let mut had = before.map(|(_, conf)| conf.members().contains(&id));
+        had.next() == Some(false) && had.any(|had| had)
+    }
+
     /// Whether no log that counts holds a change that nobody has applied yet.
     pub fn is_settled(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|track| track.pending.is_empty())

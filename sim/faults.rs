@@ -111,6 +111,7 @@ faults! {
     RollingRestart "rolling-restart": "every member is stopped in order, one after the other, and started again",
     GroupCreate "group-create": "a keyspace begins while clients use the others",
     GroupDestroy "group-destroy": "a keyspace ends while clients use it, or while its state is being fetched",
+    GroupHistory "group-history": "a keyspace is told to keep more or less history than the others",
     GroupSuspend "group-suspend": "a keyspace refuses its clients for a while, and none of its leases ends",
     GroupMove "group-move": "keyspaces on some members only are pinned, drained and spread, and leave who is away",
     // Whole servers only (tier 2).
@@ -565,6 +566,7 @@ impl Nemesis {
             | Fault::GroupCreate
             | Fault::GroupDestroy
             | Fault::GroupMove
+            | Fault::GroupHistory
             | Fault::GroupSuspend) => Act::Members { fault: about, draw: c },
             property => unreachable!("{} is not an act (is_act)", property.name()),
         })

@@ -232,6 +232,7 @@ impl World {
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
             let leaving = self.judges.safety.confs.newest(group).learners_next.len();
             self.judges.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
+            change.iter().try_for_each(|change| self.on_conf_change(group, *index, change))?;
             match self.judges.safety.confs.newest(group).learners_next.len().cmp(&leaving) {
                 Ordering::Greater => self.report.coverage.reached("demotion-begun"),
                 Ordering::Less => self.report.coverage.reached("demotion-ended"),

@@ -117,6 +117,8 @@ pub struct Live {
     /// Lanes whose next step is on the calendar: the log's, the state's, the store's.
     pub busy: [bool; 3],
     pub turn_due: bool,
+    /// The catalogue at the begin and at the end of the newest turn.
+    pub roots: [Arc<RootState>; 2],
     /// What follows from the last step of the state's lane.
     pub publishing: Vec<Effect>,
     rooms: BTreeMap<GroupId, WatchRoom>,
@@ -190,6 +192,7 @@ impl Live {
             pinned: BTreeMap::new(),
             busy: [false; 3],
             turn_due: false,
+            roots: Default::default(),
             publishing: Vec::new(),
             rooms: BTreeMap::new(),
             folded: BTreeMap::new(),
@@ -263,6 +266,7 @@ impl Live {
 
     pub fn end_turn(&mut self) -> Vec<Effect> {
         self.turn_due = false;
+        self.roots = [self.roots[1].clone(), self.root()];
         self.member.core.end_turn()
     }
 

@@ -147,6 +147,7 @@ rules! {
     "replica-content": "a replica has exactly the model's content",
     "replica-leases": "a replica has exactly the model's leases",
     "hash-kv": "one revision of one history has one HashKV",
+    "membership-backwards": "a keyspace neither drops a member that was never to go, nor takes a removed one back",
     "membership-equality": "one index of group 1, one membership",
     // Identity.
     "wiped-accepted": "nobody shakes hands with a member that has lost its disk",

@@ -92,6 +92,7 @@ const FETCHES: &[Fault] = &[
     Fault::GroupCreate,
     Fault::GroupDestroy,
     Fault::GroupDestroy,
+    Fault::GroupHistory,
 ];
 
 const MOVES: &[Fault] = &[

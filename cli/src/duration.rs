@@ -45,6 +45,13 @@ pub fn millis(text: &str) -> Option<u64> {
     nanos(text).map(|nanos| nanos.div_ceil(1_000_000))
 }
 
+/// In the largest unit that leaves nothing over.
+pub fn text(ms: u64) -> String {
+    let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let (scale, unit) = units.into_iter().find(|it| ms.is_multiple_of(it.0)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / scale)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -57,7 +57,7 @@ elect scheduler --listen
 keyspace create team-7 --quota=2GiB --copies=3 --owner
 keyspace list -w table
 keyspace quota team-7 4GiB
-keyspace limit team-7 --requests-per-second=500 --bytes-per-second=20MB
+keyspace limit team-7 --requests-per-second=500 --bytes-per-second=20MB --history=1h
 keyspace export team-7 team-7.db
 keyspace restore team-8 team-7.db
 keyspace clone team-7 staging --rev=1000

@@ -12,6 +12,11 @@ pub struct KeyspaceLimits {
     pub requests_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "5")]
     pub bytes_per_second: ::core::option::Option<u64>,
+    /// Older history is compacted. One takes the place of the other; without both, --auto-compaction-* counts.
+    #[prost(uint64, optional, tag = "6")]
+    pub history_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "7")]
+    pub history_revisions: ::core::option::Option<u64>,
 }
 impl ::prost::Name for KeyspaceLimits {
     const NAME: &'static str = "KeyspaceLimits";

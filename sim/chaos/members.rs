@@ -5,6 +5,7 @@
 //! Nothing is begun that would leave the cluster without a quorum of members that can still come
 //! back; everything else may be asked for in the middle of any other disturbance.
 
+use crate::ages;
 use crate::conf::{changed, is_quorum};
 use crate::faults::Fault;
 use crate::member::{Birth, CLUSTER, Origin};
@@ -93,6 +94,11 @@ impl Roster {
         self.groups().into_iter().filter(is_served).collect()
     }
 
+    /// What is agreed now.
+    pub fn root(&self) -> &RootState {
+        &self.root
+    }
+
     /// Behind which entry of group 1 the data directory was bound to the member, at the latest.
     pub fn bound_at(&self, node: NodeId, incarnation: Incarnation) -> Option<LogIndex> {
         let binds = |root: &RootState| {
@@ -114,6 +120,29 @@ impl Roster {
 }
 
 impl World {
+    /// The entry at `index` has changed the configuration of a group.
+    pub fn on_conf_change(&self, group: GroupId, index: LogIndex, change: &ConfChange) -> Checked {
+        let Roster { root, told, .. } = &self.chaos.roster;
+        if root.catalogue.groups.get(&group).is_none_or(|listed| listed.placement.is_some()) {
+            return Ok(());
+        }
+        let was_to_go = |id| told.values().any(|(root, _)| root.departing().contains(id));
+        for (kind, id) in &change.changes {
+            let is_backwards = match kind {
+                ConfChangeKind::Remove => root.members.contains_key(id) && !was_to_go(id),
+                _ => {
+                    root.removed.contains(id) && self.judges.safety.confs.dropped(group, index, *id)
+                }
+            };
+            ensure!(
+                !is_backwards,
+                "membership-backwards",
+                "group {group} at {index}: {kind:?} {id}"
+            );
+        }
+        Ok(())
+    }
+
     /// A member tells the membership after an entry of group 1: all members agree about it, and
     /// whoever is new in it gets a slot.
     pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<RootState>) -> Checked {
@@ -140,6 +169,10 @@ impl World {
             let Listed { born, keyspace, placement, .. } = &**listed;
             if placement.as_ref().is_some_and(|it| !it.left.is_empty()) {
                 self.report.faults.mattered(Fault::GroupMove);
+            }
+            let was = before.catalogue.groups.get(&group).map(|it| &it.keyspace.limits);
+            if was.is_some_and(|was| *was != keyspace.limits) {
+                self.report.faults.mattered(Fault::GroupHistory);
             }
             if keyspace.phase != Phase::Serving {
                 self.report.faults.mattered(Fault::GroupSuspend);
@@ -435,6 +468,15 @@ impl World {
                     let away = rng.between(self.plan.tick_us, 8 * self.plan.election_us());
                     self.ask_catalogue_in(1, fault, in_phase(group, Phase::Suspended));
                     self.ask_catalogue_in(away, fault, in_phase(group, Phase::Serving));
+                }
+            }
+            Fault::GroupHistory => {
+                let groups = self.groups().split_off(1);
+                if !groups.is_empty() {
+                    let rng = &mut self.chaos.roster.rng;
+                    let group = groups[rng.below(groups.len() as u64) as usize];
+                    let limits = ages::some_limits(&self.plan, rng);
+                    self.ask_catalogue_in(1, fault, RootCommand::LimitKeyspace { group, limits });
                 }
             }
             Fault::RollingRestart => self.rolling_restart(),

@@ -184,13 +184,17 @@ impl World {
 
     /// Everybody is well: what is older than the retention goes, where there is one.
     pub fn history_is_short(&mut self) -> Checked {
-        let Some(keep_ms) = ages::retention_ms(&self.plan) else { return Ok(()) };
+        let kept =
+            |group| Some((group, ages::kept_ms(&self.plan, self.chaos.roster.root(), group)?));
+        let kept: Vec<(GroupId, u64)> = self.groups().into_iter().filter_map(kept).collect();
+        let Some(keep_ms) = kept.iter().map(|(_, ms)| *ms).max() else { return Ok(()) };
         let then_us = self.now_us;
         let keep_us = keep_ms * MS;
         self.run_until(
             then_us + 3 * keep_us + keep_us / 1_000_000 * self.plan.drift_ppm() + SECOND,
         )?;
-        for group in self.groups() {
+        let left = self.groups();
+        for (group, _) in kept.into_iter().filter(|(group, _)| left.contains(group)) {
             let model = self.judges.history.model(group);
             // Who suspects its data changes nothing.
             if !model.has_alarm(AlarmKind::Corrupt) {

@@ -22,7 +22,8 @@ use quorate::node::{self, Action, Effect, StopReason, Token};
 use quorate::types::command::{AlarmAction, AlarmKind, AlarmRequest};
 use quorate::types::reply::RootReply;
 use quorate::types::{
-    Command, Entry, GroupId, LeaseId, LogIndex, Message, MessageBody, NodeId, StorageError, Term,
+    Command, ConfChange, ConfChangeKind, Entry, GroupId, LeaseId, LogIndex, Message, MessageBody,
+    NodeId, StorageError, Term,
 };
 use quorate::wal::Record;
 use std::cell::RefCell;
@@ -247,6 +248,26 @@ fn replicas() {
         world.judges.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(spoilt), 1));
         world.compare_hash_kv(0, G)
     });
+    for kind in [ConfChangeKind::Remove, ConfChangeKind::AddVoter] {
+        collected("membership-backwards", |spoilt| {
+            let mut world = small_with(|plan| plan.groups = 2);
+            let (group, stays, gone) = (GroupId(2), world.slots[0].node, world.slots[1].node);
+            let mut root = (*world.chaos.roster.root).clone();
+            root.members.remove(&gone);
+            root.removed.insert(gone);
+            world.chaos.roster.root = root.into();
+            let leaves =
+                ConfChange { changes: vec![(ConfChangeKind::Remove, gone)], ..Default::default() };
+            let at = LogIndex(1_000_000);
+            world.judges.safety.confs.on_verdict(stays, group, at, Some(&leaves))?;
+            let id = if spoilt == (kind == ConfChangeKind::Remove) { stays } else { gone };
+            world.on_conf_change(
+                group,
+                at.next(),
+                &ConfChange { changes: vec![(kind, id)], ..leaves },
+            )
+        });
+    }
     by_hand("membership-equality", |world, spoilt| {
         let (index, root) = (world.chaos.roster.index, world.live(0).root());
         let mut other = (*root).clone();

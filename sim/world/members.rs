@@ -15,6 +15,7 @@ use crate::safety::{Checked, broken, ensure};
 use crate::trace::words;
 use quorate::codec::command::decode_proposal;
 use quorate::multiraft::ApplyJob;
+use quorate::multiraft::turn::Stepped;
 use quorate::node::compactor::Progress;
 use quorate::node::lanes::log::LogJob;
 use quorate::node::lanes::state::{StateJob, StateStep};
@@ -26,7 +27,7 @@ use quorate::types::{
     AnyCommand, ApiError, ClusterId, Command, Entry, EntryKind, GroupId, NodeId, StorageError, Term,
 };
 use quorate::wal::Record;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 /// How often a member looks after watchers that no event wakes, as in production.
 pub const UPKEEP_US: u64 = 100 * MS;
@@ -202,7 +203,7 @@ impl World {
     }
 
     /// Looks at a member's replicas: at all, unless it is known to which ones something has happened.
-    fn inspect(&mut self, m: usize, stepped: Option<&BTreeSet<GroupId>>) -> Checked {
+    fn inspect(&mut self, m: usize, stepped: Option<&BTreeMap<GroupId, Stepped>>) -> Checked {
         self.tell_state(m);
         let slot = &self.slots[m];
         let Some(live) = &slot.live else { return Ok(()) };
@@ -220,7 +221,7 @@ impl World {
         }
         let mut filled = true;
         for group in live.member.core.group_ids() {
-            if stepped.is_none_or(|stepped| stepped.contains(&group))
+            if stepped.is_none_or(|stepped| stepped.contains_key(&group))
                 && let Some((said, facet)) = live.said_and_facet(group)
             {
                 filled &= !said.conf.voters.is_empty();
@@ -421,12 +422,14 @@ impl World {
     pub fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
         self.note(|| format!("{m} group {group}: {progress}"));
         // It begins; who has fetched a state or lost its disk has watched for as long itself.
-        if let (None, Some(ms)) = (progress.took_ms, ages::retention_ms(&self.plan)) {
-            // Its clock counts whole milliseconds, from the one before.
-            let keep_us = self.slots[m].clock.true_us((ms - 1) * MS);
-            self.judges.ages.compacts(self.now_us, keep_us, group, progress.revision)?;
+        if progress.took_ms.is_some() {
+            return Ok(());
         }
-        Ok(())
+        let roots = self.live(m).roots.clone();
+        let kept = roots.iter().filter_map(|root| ages::kept_ms(&self.plan, root, group)).min();
+        // Its clock counts whole milliseconds, from the one before.
+        let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
+        self.judges.ages.compacts(self.now_us, keep_us, group, progress.revision)
     }
 
     /// A replica says something that is worth a line.

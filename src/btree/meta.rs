@@ -17,8 +17,8 @@ pub struct StoreIdentity {
 pub(super) const META_PAGES: u64 = 2;
 const MAGIC: &[u8; 8] = b"quorate\x01";
 /// What this version writes. It reads all before as well: since 2 a record need not have a key, since 3 a
-/// tree may have a buffer.
-pub const FORMAT: u32 = 3;
+/// tree may have a buffer, since 4 a keyspace may have a load's id and limits on its history.
+pub const FORMAT: u32 = 4;
 
 /// The format of a store whose file begins with these bytes; `None` if it is no store.
 pub fn format_of(head: &[u8]) -> Option<u32> {

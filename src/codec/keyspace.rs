@@ -12,15 +12,18 @@ use crate::types::{KeyspaceInfo, Phase};
 use bytes::{BufMut, BytesMut};
 
 numbered!(Phase { 0 => Serving, 1 => Suspended, 2 => Deleted, 3 => Loading });
-numbered!(Limit { 0 => Keys, 1 => Leases, 2 => Watchers, 3 => RequestsPerSecond, 4 => BytesPerSecond });
+numbered!(Limit {
+    0 => Keys, 1 => Leases, 2 => Watchers, 3 => RequestsPerSecond, 4 => BytesPerSecond,
+    5 => HistoryMs, 6 => HistoryRevisions
+});
 
 pub fn encode_keyspace(info: &KeyspaceInfo, out: &mut BytesMut) {
     let KeyspaceInfo { name, quota_bytes, phase, limits } = info;
     put_bytes(out, name.as_bytes());
     put_varint(out, *quota_bytes);
     out.put_u8(phase.number());
-    put_varint(out, limits.0.len() as u64);
-    limits.0.iter().for_each(|most| put_varint(out, *most));
+    put_varint(out, limits.all().len() as u64);
+    limits.all().iter().for_each(|most| put_varint(out, *most));
 }
 
 pub fn decode_keyspace(r: &mut Reader<'_>) -> Result<KeyspaceInfo, DecodeError> {
@@ -52,10 +55,10 @@ pub(super) fn decode_load_id(r: &mut Reader<'_>) -> Result<LoadId, DecodeError> 
 }
 
 fn decode_limits(r: &mut Reader<'_>) -> Result<Limits, DecodeError> {
-    let mut limits = Limits::default();
+    let mut all = Limits::default().all();
     if r.remaining() > 0 {
         let said = r.list(1, "keyspace's limits", |r| r.varint("a limit"))?;
-        limits.0.iter_mut().zip(said).for_each(|(most, said)| *most = said);
+        all.iter_mut().zip(said).for_each(|(most, said)| *most = said);
     }
-    Ok(limits)
+    Ok(Limits::of_all(all))
 }

@@ -344,7 +344,7 @@ mod tests {
             name: "a".to_string(),
             quota_bytes: 5,
             phase: Phase::Suspended,
-            limits: Limits([0, 9, 0, 0, 0]),
+            limits: Limits::of_all([0, 9, 0, 0, 0, 0, 0]),
         };
         assert_eq!(loaded.listed()[&group], expected);
         root.run(&mut tree, LogIndex(2), destroy(None)).expect("no disk").expect("it is there");

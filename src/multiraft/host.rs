@@ -18,7 +18,7 @@
 use super::folding::{Folding, Unfold};
 use super::silence::Silence;
 use super::trim::LogSizes;
-use super::turn::{ApplyJob, BatchId, InstallWanted, LogRead, SoftState, Turn, WalBatch};
+use super::turn::{ApplyJob, BatchId, InstallWanted, LogRead, SoftState, Stepped, Turn, WalBatch};
 use crate::raft::{Config, Effect, Effects, Folded, Input, Replica};
 use crate::types::map::Map;
 use crate::types::{
@@ -132,7 +132,7 @@ pub struct Host {
     /// The newest batch that drops a log, until it is persisted.
     dropping: Option<BatchId>,
     /// Groups to which something has happened since somebody asked.
-    stepped: BTreeSet<GroupId>,
+    stepped: BTreeMap<GroupId, Stepped>,
     /// Groups with entries that wait to be applied.
     waiting: BTreeSet<GroupId>,
     lazy_ticks: u32,
@@ -154,7 +154,7 @@ impl Host {
             in_flight: None,
             last_batch: BatchId(0),
             dropping: None,
-            stepped: BTreeSet::new(),
+            stepped: BTreeMap::new(),
             waiting: BTreeSet::new(),
             lazy_ticks: 0,
             turn: Turn::default(),
@@ -171,8 +171,9 @@ impl Host {
             sizes.append(entry.index, entry.cost() as u64);
         }
         self.awake.insert(group, 0);
-        self.stepped.insert(group);
-        self.slots.insert(group, Slot::new(boot.hard, Replica::new(config, boot), sizes));
+        let slot = Slot::new(boot.hard, Replica::new(config, boot), sizes);
+        self.stepped.insert(group, slot.stepped());
+        self.slots.insert(group, slot);
     }
 
     /// Adds a replica that has just been created: the log has nothing of it yet. Whatever it
@@ -289,12 +290,15 @@ impl Host {
         }
     }
 
-    /// One tick of every group that is awake.
+    /// One tick of a group that is awake.
+    pub fn tick_group(&mut self, group: GroupId) {
+        let idle_ticks = self.awake.get_mut(&group).expect("who rests gets no ticks");
+        *idle_ticks = idle_ticks.saturating_add(1);
+        self.step(group, Input::Tick);
+    }
+
+    /// One tick of the log, which all groups share.
     pub fn tick(&mut self) {
-        self.awake.values_mut().for_each(|ticks| *ticks = ticks.saturating_add(1));
-        for group in self.awake() {
-            self.step(group, Input::Tick);
-        }
         if !self.forming.records.is_empty() && !self.forming.urgent {
             self.lazy_ticks += 1;
             self.forming.urgent = self.lazy_ticks >= LAZY_TICKS;
@@ -318,7 +322,7 @@ impl Host {
         let mut effects = std::mem::take(&mut self.effects);
         slot.replica.step(input, &mut effects);
         if !may_be_routine || effects.iter().any(|effect| !matches!(effect, Effect::Send(_))) {
-            self.stepped.insert(group);
+            self.stepped.insert(group, slot.stepped());
         }
         for effect in effects.drain() {
             self.perform(group, effect);
@@ -327,7 +331,7 @@ impl Host {
     }
 
     /// Groups that have been stepped since this was last asked, save by ticks and messages that change nothing.
-    pub fn take_stepped(&mut self) -> BTreeSet<GroupId> {
+    pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
         std::mem::take(&mut self.stepped)
     }
 
@@ -336,8 +340,8 @@ impl Host {
         let batch = self.in_flight.take().expect("a batch is reported persisted once");
         assert_eq!(batch.id, id, "batches are persisted in the order they were yielded");
         self.dropping.take_if(|dropping| *dropping == id);
-        for (group, part) in &batch.parts {
-            let slot = self.slots.get_mut(group).expect("who ends is forgotten here as well");
+        for (group, part) in batch.parts {
+            let slot = self.slots.get_mut(&group).expect("who ends is forgotten here as well");
             slot.durable_commit = slot.durable_commit.max(part.commit);
             slot.in_flight = false;
             let cut = slot.cut.take();
@@ -345,8 +349,6 @@ impl Host {
                 let kept = cut.map_or(end.index, |cut| cut.min(end.index));
                 slot.durable = slot.durable.max(kept);
             }
-        }
-        for (group, part) in batch.parts {
             if let Some(End { term, index, appended: true }) = part.end {
                 self.step(group, Input::Persisted { term, index });
             }
@@ -632,6 +634,10 @@ impl Slot {
             hard,
             sizes,
         }
+    }
+
+    fn stepped(&self) -> Stepped {
+        Stepped { commit: self.replica.commit(), leads_alone: self.replica.leads_alone() }
     }
 
     /// The log was cut back to `index`: what lies after is not durable until written again.

@@ -51,6 +51,13 @@ pub struct SoftState {
     pub term: Term,
 }
 
+/// Where a replica stands after its last step, for those who would otherwise have to look again.
+#[derive(Clone, Copy, Debug)]
+pub struct Stepped {
+    pub commit: LogIndex,
+    pub leads_alone: bool,
+}
+
 /// This node's replica of `group` is told to fetch the state at `meta` from `from`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstallWanted {

@@ -1,11 +1,12 @@
 //! Which old revisions a leader compacts by itself, for an operator who has said how much history to
-//! keep (etcd's `--auto-compaction-*`).
+//! keep: of all keyspaces (etcd's `--auto-compaction-*`), or of one among its limits.
 //!
 //! A pure decision on time and revisions. By time: what was current at any moment within the
 //! retention stays readable, and so a member compacts nothing before it has watched for as long.
 //! Every member watches, so that a new leader can go on where the one before it ended. By count: so
 //! many of the newest revisions stay.
 
+use crate::types::keyspace::{Limit, Limits};
 use std::collections::VecDeque;
 use std::fmt;
 
@@ -14,6 +15,15 @@ use std::fmt;
 pub enum Retention {
     Time { ms: u64 },
     Revisions(i64),
+}
+
+impl Retention {
+    /// What a keyspace's limits say, if they do.
+    pub fn of(limits: &Limits) -> Option<Retention> {
+        let count = limits.of(Limit::HistoryRevisions).map(|it| it.try_into().unwrap_or(i64::MAX));
+        let time = limits.of(Limit::HistoryMs).map(|ms| Retention::Time { ms });
+        time.or(count.map(Retention::Revisions))
+    }
 }
 
 /// Longer retentions are compacted this often all the same (etcd: 1 hour).
@@ -25,7 +35,7 @@ const COUNT_INTERVAL_MS: u64 = 300_000;
 
 #[derive(Clone, Debug)]
 pub struct Compactor {
-    retention: Retention,
+    pub retention: Retention,
     /// The newest revision at each look, oldest first; one may be older than the retention.
     seen: VecDeque<(u64, i64)>,
     /// Since when the next compaction is waited for.

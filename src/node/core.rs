@@ -10,10 +10,11 @@
 
 use super::action::{Action, Answer, NotAdmitted, StopReason, Token};
 use super::changes::{Removal, WaitingConf};
-use super::compactor::Compactor;
+use super::compactor::{Compactor, Retention};
 use super::config::CoreConfig;
 use super::effect::{Effect, Told};
 use super::group::{Group, Peer};
+use super::groups::MembershipRead;
 use super::lanes::log::LogJob;
 use super::lanes::state::StateJob;
 use super::lanes::store::StoreJob;
@@ -30,7 +31,7 @@ use crate::multiraft::host::Host;
 use crate::multiraft::outbox::Outbox;
 use crate::multiraft::root::RootState;
 use crate::multiraft::turn::SoftState;
-use crate::multiraft::wire::NodeMessage;
+use crate::multiraft::wire::{NodeMessage, Pulse};
 use crate::raft::{self, Input, Role};
 use crate::types::auth::{Caller, ROOT};
 use crate::types::command::CompactRequest;
@@ -79,6 +80,7 @@ pub struct Core {
     pub(super) untrimmed: BTreeMap<GroupId, LogIndex>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) root: Arc<RootState>,
+    pub(super) membership_read: MembershipRead,
     pub(super) now_ms: u64,
     ticked_ms: Option<u64>,
     pub(super) scanned_ms: u64,
@@ -181,6 +183,7 @@ impl Core {
             untrimmed: BTreeMap::new(),
             peers: BTreeMap::new(),
             root,
+            membership_read: MembershipRead::None,
             now_ms: 0,
             ticked_ms: None,
             scanned_ms: 0,
@@ -375,9 +378,7 @@ impl Core {
         else {
             return false;
         };
-        entry.conf.voters == [self.config.node]
-            && !entry.conf.is_joint()
-            && replica.role() == Role::Leader
+        replica.leads_alone()
             && replica.log_term(replica.commit()) == Some(replica.term())
             // What was committed before this leadership may not be visible yet.
             && replica.log_term(entry.applied) == Some(replica.term())
@@ -422,18 +423,25 @@ impl Core {
         } else {
             self.ticked_ms = Some(last + due * self.config.tick_ms);
         }
-        for _ in 0..due.min(TICKS_AT_ONCE_MAX) {
-            self.tick_rest();
+        let due = due.min(TICKS_AT_ONCE_MAX);
+        for _ in 0..due {
+            self.wake_roused();
             self.host.tick();
         }
         self.time_out_requests();
         let groups = self.host.awake();
+        let mut pulse = (due > 0 && self.has_pulse()).then(Pulse::default);
+        // Once through all: of thousands, the first has left the processor's caches before the last is done.
         for &group in &groups {
-            self.time_out_reads(group);
-            self.lead_newborn(group);
-            self.retry_parked(group);
-            self.tick_fetch(group);
-            self.compare_replicas(group);
+            if let Some(pulse) = pulse.as_mut().filter(|_| group != GroupId::ROOT) {
+                self.review_rest(group, pulse);
+            }
+            if self.host.is_awake(group) {
+                self.tick_group(group, due);
+            }
+        }
+        if let Some(pulse) = pulse {
+            self.send_pulse(&pulse);
         }
         self.retry_lease_asks();
         self.retry_confs();
@@ -454,14 +462,24 @@ impl Core {
         self.tell_forgotten();
         self.tick_leaders();
         self.publish();
-        self.tell_leaderless();
-        self.lead_membership();
         self.tick_removal();
         if let Some((stop, _)) = self.forgot.filter(|(_, at)| now >= *at) {
             self.stop_for = Some(stop);
         }
         self.tick_stop();
         self.check_times();
+    }
+
+    fn tick_group(&mut self, group: GroupId, ticks: u64) {
+        (0..ticks).for_each(|_| self.host.tick_group(group));
+        self.time_out_transfers(group);
+        self.time_out_reads(group);
+        self.lead_newborn(group);
+        self.retry_parked(group);
+        self.tick_fetch(group);
+        self.compare_replicas(group);
+        self.tell_leaderless(group);
+        self.lead_membership(group);
     }
 
     /// After a tick nothing waits beyond its time, and nothing that may have got lost is left at that.
@@ -482,16 +500,20 @@ impl Core {
         assert!(!self.confs_waiting.iter().any(is_late), "a change waits beyond its time");
     }
 
-    /// Shortens the history, where the operator asked for it.
+    /// Shortens the history, where the operator asked for it. A keyspace that is not served stays as it is.
     fn compact_history(&mut self, group: GroupId) {
-        let Some(retention) = self.config.auto_compaction else { return };
-        if self.root.catalogue.phase(group) == Phase::Loading {
-            return;
-        }
+        let retention = match self.root.catalogue.groups.get(&group).map(|it| &it.keyspace) {
+            Some(keyspace) if keyspace.phase != Phase::Serving => None,
+            Some(keyspace) => Retention::of(&keyspace.limits).or(self.config.auto_compaction),
+            None => self.config.auto_compaction,
+        };
         let now = self.now_ms;
         let entry = self.group_mut(group);
+        if entry.compactor.as_ref().map(|it| it.retention) != retention {
+            entry.compactor = retention.map(Compactor::new);
+        }
         let (revision, compacted, leads) = (entry.revision, entry.compacted, entry.leads());
-        let compactor = entry.compactor.get_or_insert_with(|| Compactor::new(retention));
+        let Some(compactor) = &mut entry.compactor else { return };
         let Some(progress) = compactor.look(now, revision, compacted, leads) else { return };
         self.out.push(Effect::Tell(Told::Compacts(group, progress)));
         let compact =

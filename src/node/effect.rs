@@ -23,7 +23,7 @@ use crate::multiraft::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
 use crate::multiraft::checkpoint::Causes;
 use crate::multiraft::defragment::Defragmented;
 use crate::multiraft::root::RootState;
-use crate::multiraft::turn::SoftState;
+use crate::multiraft::turn::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
 use crate::mvcc::KeyspaceView;
 use crate::raft;
@@ -31,7 +31,7 @@ use crate::types::auth::TokenChange;
 use crate::types::message::SnapshotMeta;
 use crate::types::reply::Event;
 use crate::types::{ApiError, GroupId, LogIndex, NodeId};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ pub enum Effect {
     Roles {
         roles: Vec<SoftState>,
         /// Groups to which anything has happened.
-        stepped: BTreeSet<GroupId>,
+        stepped: BTreeMap<GroupId, Stepped>,
     },
     Send {
         to: NodeId,

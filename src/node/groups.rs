@@ -14,6 +14,7 @@ use super::effect::Effect;
 use super::group::Group;
 use super::lanes::log::LogJob;
 use super::lanes::state::StateJob;
+use super::reads::{Reader, Waiting};
 use super::requests::RequestKind;
 use crate::multiraft::catalogue::Listed;
 use crate::multiraft::checkpoint::root_held;
@@ -24,6 +25,15 @@ use crate::raft::{self, Input, quorum};
 use crate::types::{
     ApiError, ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, Phase, RootCommand,
 };
+
+/// This member's newest linearizable read of the membership.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MembershipRead {
+    None,
+    UnderWay,
+    /// All that was agreed before this time is applied here.
+    AsOf(u64),
+}
 
 impl Core {
     /// Begins and ends replicas as the catalogue says.
@@ -153,25 +163,37 @@ impl Core {
 
     /// A leader's part in changes of the membership: the configurations of the further groups
     /// follow it, and a member that departs is removed once it has left them all.
-    pub(super) fn lead_membership(&mut self) {
-        if self.is_leaving() {
+    pub(super) fn lead_membership(&mut self, group: GroupId) {
+        if !self.groups[&group].leads() || self.is_leaving() {
             return;
         }
         let root = self.root.clone();
-        for group in self.host.awake() {
-            let entry = &self.groups[&group];
-            if !entry.leads() {
-                continue;
-            }
-            if group == GroupId::ROOT {
-                self.finish_departure();
-            } else if let Some(placement) = root.catalogue.placement(group) {
-                self.lead_move(group, placement);
-            } else if let Some(change) = self.conf_change_due(group) {
-                // Refused while another is under way; the next tick tries again.
-                self.host.step(group, Input::ProposeConfChange(change));
-            }
+        if group == GroupId::ROOT {
+            self.finish_departure();
+        } else if let Some(placement) = root.catalogue.placement(group) {
+            self.lead_move(group, placement);
+        } else if let Some(change) = self.conf_change_due(group)
+            && self.knows_membership_for(group)
+        {
+            // Refused while another is under way; the next tick tries again.
+            self.host.step(group, Input::ProposeConfChange(change));
         }
+    }
+
+    /// Whether the membership here is as new as any that the group's former leaders have followed; if not, it is
+    /// read. A member can lead a group while it lags in group 1. It would take back what they have done, and could
+    /// leave the group to voters that are no more.
+    fn knows_membership_for(&mut self, group: GroupId) -> bool {
+        match self.membership_read {
+            MembershipRead::AsOf(ms) if ms > self.groups[&group].led_since_ms => return true,
+            MembershipRead::UnderWay => return false,
+            _ => self.membership_read = MembershipRead::UnderWay,
+        }
+        let (start_ms, deadline_ms) = (self.now_ms, self.now_ms + self.config.request_ms());
+        let waiting = Waiting { reader: Reader::Membership, start_ms, deadline_ms };
+        self.group_mut(GroupId::ROOT).reads.push(waiting);
+        self.asking.insert(GroupId::ROOT);
+        false
     }
 
     /// Whether a further group's configuration is not yet what it should be.

@@ -209,9 +209,10 @@ impl Core {
     /// it may not know of a keepalive that has cleared a remainder, or of the lease at all.
     pub(super) fn count_leases(&mut self, group: GroupId) {
         let (now, grace) = (self.now_ms, self.config.election_ms());
-        let is_served = self.root.catalogue.phase(group) == Phase::Serving;
-        let Some(entry) = self.groups.get_mut(&group).filter(|_| is_served) else { return };
-        if entry.counts_from.is_some_and(|first| first <= entry.applied) {
+        let Some(entry) = self.groups.get_mut(&group) else { return };
+        if entry.counts_from.is_some_and(|first| first <= entry.applied)
+            && self.root.catalogue.phase(group) == Phase::Serving
+        {
             entry.counts_from = None;
             entry.lessor.promote(now, grace);
         }

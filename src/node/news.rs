@@ -170,29 +170,27 @@ impl Core {
         }
     }
 
-    /// With every tick: groups that have been without a leader for too long.
-    pub(super) fn tell_leaderless(&mut self) {
+    /// With every tick: says so if the group has been without a leader for too long.
+    pub(super) fn tell_leaderless(&mut self, group: GroupId) {
         let (now, node, peers) = (self.now_ms, self.config.node, &self.peers);
-        let patience = LEADERLESS_TIMEOUTS * self.config.election_ms();
-        for group in self.host.awake() {
-            let entry = self.groups.get_mut(&group).expect("the host has only groups of this core");
-            if !entry.soft.leader.is_none() || self.removal.is_some() {
-                continue;
-            }
-            let begins = Leaderless { since_ms: now, tell_ms: now + patience };
-            let waiting = entry.leaderless.get_or_insert(begins);
-            if now < waiting.tell_ms {
-                continue;
-            }
-            let for_ms = now - waiting.since_ms;
-            waiting.tell_ms = now + for_ms.min(LEADERLESS_AGAIN_MS);
-            let voters: BTreeSet<NodeId> =
-                entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
-            let is_away = |id: &NodeId| *id != node && !peers.get(id).is_some_and(|peer| peer.up);
-            let away = voters.into_iter().filter(is_away).collect();
-            let news = News::NoLeader { group, term: entry.soft.term, for_ms, away };
-            self.out.push(Effect::Tell(Told::News(news)));
+        let entry = self.groups.get_mut(&group).expect("the host has only groups of this core");
+        if !entry.soft.leader.is_none() || self.removal.is_some() {
+            return;
         }
+        let patience = LEADERLESS_TIMEOUTS * self.config.election_ms();
+        let begins = Leaderless { since_ms: now, tell_ms: now + patience };
+        let waiting = entry.leaderless.get_or_insert(begins);
+        if now < waiting.tell_ms {
+            return;
+        }
+        let for_ms = now - waiting.since_ms;
+        waiting.tell_ms = now + for_ms.min(LEADERLESS_AGAIN_MS);
+        let voters: BTreeSet<NodeId> =
+            entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
+        let is_away = |id: &NodeId| *id != node && !peers.get(id).is_some_and(|peer| peer.up);
+        let away = voters.into_iter().filter(is_away).collect();
+        let news = News::NoLeader { group, term: entry.soft.term, for_ms, away };
+        self.out.push(Effect::Tell(Told::News(news)));
     }
 }
 

@@ -24,6 +24,8 @@ pub enum Reader {
         renew: bool,
         term: Term,
     },
+    /// This member itself, which needs the newest membership (`Core::knows_membership_for`).
+    Membership,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

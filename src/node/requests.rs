@@ -7,6 +7,7 @@
 
 use super::action::{Answer, Token};
 use super::core::Core;
+use super::groups::MembershipRead;
 use super::membership::MembershipChange;
 use super::quota;
 use super::reads::{Reader, Waiting};
@@ -430,12 +431,14 @@ impl Core {
             }
             self.finish(seq, Err(error));
         }
-        for group in self.host.awake() {
-            let over = |&mut (_, _, until): &mut (Token, NodeId, u64)| now >= until;
-            let late: Vec<_> = self.group_mut(group).transfers.extract_if(.., over).collect();
-            for (token, ..) in late {
-                self.reply(token, Err(ApiError::TimeoutLeaderTransfer));
-            }
+    }
+
+    pub(super) fn time_out_transfers(&mut self, group: GroupId) {
+        let now = self.now_ms;
+        let over = |&mut (_, _, until): &mut (Token, NodeId, u64)| now >= until;
+        let late: Vec<_> = self.group_mut(group).transfers.extract_if(.., over).collect();
+        for (token, ..) in late {
+            self.reply(token, Err(ApiError::TimeoutLeaderTransfer));
         }
     }
 
@@ -488,6 +491,9 @@ impl Core {
                 Reader::Lease { asker, lease, renew, term } => {
                     self.lease_confirmed(group, asker, lease, renew, term);
                 }
+                Reader::Membership => {
+                    self.membership_read = MembershipRead::AsOf(waiting.start_ms);
+                }
             }
         }
     }
@@ -496,6 +502,7 @@ impl Core {
         match waiting.reader {
             Reader::Client(token) => self.reply(token, Err(error)),
             Reader::Lease { asker, .. } => self.lease_unconfirmed(group, asker),
+            Reader::Membership => self.membership_read = MembershipRead::None,
         }
     }
 

@@ -27,7 +27,6 @@ use crate::multiraft::wire::{NodeMessage, Pulse};
 use crate::raft::{Input, quorum};
 use crate::types::prng::Prng;
 use crate::types::{GroupId, NodeId};
-use std::collections::BTreeMap;
 
 /// When groups rest, and how they wake.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +45,7 @@ impl Default for Rests {
 
 impl Core {
     /// Before each tick of the groups.
-    pub(super) fn tick_rest(&mut self) {
+    pub(super) fn wake_roused(&mut self) {
         if self.host.silence.tick() {
             self.rouse(|core, group| !core.is_upheld(group));
             self.inherited =
@@ -63,34 +62,34 @@ impl Core {
                 self.host.step(group, Input::Campaign);
             }
         }
-        if self.root.catalogue.groups.is_empty() || self.removal.is_some() || self.forgot.is_some()
-        {
-            return;
-        }
-        let others = self.root.members.keys().filter(|id| **id != self.config.node);
-        let mut pulses: BTreeMap<NodeId, Pulse> =
-            others.map(|id| (*id, Pulse::default())).collect();
-        // A heartbeat is overdue, and the answer can still come within the shortest election timeout.
-        let missed_ticks = self.config.further_heartbeat_ticks() + 1;
-        for group in self.host.awake().into_iter().filter(|group| *group != GroupId::ROOT) {
-            let entry = self.group_mut(group);
-            entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
-            let entry = &self.groups[&group];
-            if !entry.leads() {
-                let replica = self.host.replica(group).expect("every group has a replica");
-                let is_silent =
-                    replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
-                if is_silent || entry.deposed_ticks > 0 {
-                    pulses.values_mut().for_each(|pulse| pulse.missed.push(group));
-                }
-            } else if self.may_call_rest(group) {
-                let point = (group, entry.soft.term, entry.applied);
-                pulses.values_mut().for_each(|pulse| pulse.resting.push(point));
-                self.rest(group);
+    }
+
+    pub(super) fn has_pulse(&self) -> bool {
+        !self.root.catalogue.groups.is_empty() && self.removal.is_none() && self.forgot.is_none()
+    }
+
+    /// Before the tick of a further group: lets it rest, or says that it misses its leader.
+    pub(super) fn review_rest(&mut self, group: GroupId, pulse: &mut Pulse) {
+        let entry = self.group_mut(group);
+        entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
+        let entry = &self.groups[&group];
+        if !entry.leads() {
+            // A heartbeat is overdue, and the answer can still come within the shortest election timeout.
+            let missed_ticks = self.config.further_heartbeat_ticks() + 1;
+            let replica = self.host.replica(group).expect("every group has a replica");
+            let is_silent = replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
+            if is_silent || entry.deposed_ticks > 0 {
+                pulse.missed.push(group);
             }
+        } else if self.may_call_rest(group) {
+            pulse.resting.push((group, entry.soft.term, entry.applied));
+            self.rest(group);
         }
-        for (to, pulse) in pulses {
-            self.send(to, NodeMessage::Pulse(pulse));
+    }
+
+    pub(super) fn send_pulse(&mut self, pulse: &Pulse) {
+        for &to in self.root.members.keys().filter(|id| **id != self.config.node) {
+            self.outbox.other(to, NodeMessage::Pulse(pulse.clone()));
         }
     }
 

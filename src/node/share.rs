@@ -75,7 +75,7 @@ impl Share {
     pub(super) fn set_limits(&self, limits: &Limits) {
         let mut rates = lock(&self.rates);
         if rates.limits != *limits {
-            *rates = Rates { limits: *limits, ..Rates::default() };
+            *rates = Rates { limits: limits.clone(), ..Rates::default() };
         }
     }
 
@@ -173,7 +173,7 @@ impl NodeHandle {
         {
             return Err(share.refuse(ApiError::TooManyLeases));
         }
-        let limits = lock(&share.rates).limits;
+        let limits = lock(&share.rates).limits.clone();
         if let Some(most) = limits.of(Limit::Keys) {
             let view = self.view();
             let new = view.new_keys(command).map_err(|error| self.read_failed(error.into()))?;

@@ -37,9 +37,9 @@ use super::shared::{Ended, Shared, lock};
 use super::streams::Streams;
 use super::watching;
 use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
-use crate::multiraft::turn::SoftState;
+use crate::multiraft::turn::{SoftState, Stepped};
 use crate::types::{GroupId, StorageError};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -317,7 +317,7 @@ impl CoreTask {
     }
 
     /// Makes roles, terms and indexes visible to clients' tasks.
-    fn show_roles(&self, roles: &[SoftState], stepped: &BTreeSet<GroupId>) {
+    fn show_roles(&self, roles: &[SoftState], stepped: &BTreeMap<GroupId, Stepped>) {
         let shared = &self.ways.shared;
         shared.tell_standings(roles.iter().map(|soft| (soft.group, soft)), |shown, soft| {
             let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
@@ -326,12 +326,11 @@ impl CoreTask {
             }
             shown.term.store(soft.term.0, Ordering::Release);
         });
-        shared.tell_standings(stepped.iter().map(|group| (*group, *group)), |shown, group| {
-            if let Some(commit) = self.core.commit_index(group) {
-                shown.commit.store(commit.0, Ordering::Relaxed);
-            }
+        shared.tell_standings(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
+            shown.commit.store(stepped.commit.0, Ordering::Relaxed);
             // Written before the state's task can make a change of configuration visible.
-            shown.alone.store(self.core.reads_alone(group), Ordering::Release);
+            let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
+            shown.alone.store(is_alone, Ordering::Release);
         });
     }
 }

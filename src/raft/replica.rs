@@ -702,6 +702,12 @@ impl Replica {
 
     // ---------------------------------------------------------------------------- for the host
 
+    /// Whether it leads, and is the only voter.
+    pub fn leads_alone(&self) -> bool {
+        let conf = &self.common.conf;
+        self.role() == Role::Leader && conf.voters == [self.common.id()] && !conf.is_joint()
+    }
+
     pub fn status(&self) -> Status {
         let common = &self.common;
         let (transferee, progress) = match &self.state {

@@ -38,7 +38,7 @@ impl Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
-/// What a keyspace can be limited in, besides the bytes that it holds (`node::share`).
+/// What a keyspace can be limited in, besides the bytes that it holds (`node::share`, `node::compactor`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
     Keys,
@@ -47,18 +47,35 @@ pub enum Limit {
     RequestsPerSecond,
     /// Of what is written, and of answers and events.
     BytesPerSecond,
+    /// Older history is compacted. One of these two takes the place of the other, and of what the members are told.
+    HistoryMs,
+    HistoryRevisions,
 }
 
-/// One number for each `Limit`, in its order; 0 is no limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Limits(pub [u64; 5]);
+const LIMITS: usize = 7;
+
+/// One number for each `Limit`; 0 is no limit. Thousands of keyspaces may have none, and then this is one word.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Limits(Option<Box<[u64; LIMITS]>>);
 
 impl Limits {
+    /// In the order of `Limit`.
+    pub fn all(&self) -> [u64; LIMITS] {
+        self.0.as_deref().copied().unwrap_or_default()
+    }
+    pub fn of_all(all: [u64; LIMITS]) -> Limits {
+        Limits((all != [0; LIMITS]).then(|| all.into()))
+    }
     pub fn of(&self, limit: Limit) -> Option<u64> {
-        Some(self.0[limit as usize]).filter(|most| *most > 0)
+        Some(self.0.as_ref()?[limit as usize]).filter(|most| *most > 0)
     }
     pub fn set(&mut self, limit: Limit, most: u64) {
-        self.0[limit as usize] = most;
+        let mut all = self.all();
+        if matches!(limit, Limit::HistoryMs | Limit::HistoryRevisions) && most > 0 {
+            (all[Limit::HistoryMs as usize], all[Limit::HistoryRevisions as usize]) = (0, 0);
+        }
+        all[limit as usize] = most;
+        *self = Limits::of_all(all);
     }
 }
 

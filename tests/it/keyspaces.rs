@@ -32,6 +32,60 @@ fn row(member: &Member, name: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_keyspace_keeps_as_much_history_as_it_is_told() {
+    let mut cluster = Cluster::start("keyspace-history", 1, &["--auto-compaction-retention=1s"]);
+    let names = ["all", "long", "suspended", "plain", "back"];
+    let member = &cluster.members[0];
+    for name in names {
+        ok(member, &["keyspace", "create", name]);
+    }
+    let limit = |name, history| ok(member, &["keyspace", "limit", name, "--history", history]);
+    assert!(limit("all", "all").contains("history=all"));
+    assert!(limit("long", "1000revisions").contains("history=1000revisions"));
+    assert!(limit("long", "1h30m").contains("history=90m"));
+    limit("suspended", "all");
+    limit("back", "all");
+    assert!(!limit("back", "0").contains("history"));
+    ctl(member, &["keyspace", "limit", "long", "--history=72"]).fails("say 1h");
+    let change = |limits| {
+        let body = format!(r#"{{"name":"long","limits":{limits}}}"#);
+        ask(&member.client(), "x", "/v3/keyspace/change", &body).1
+    };
+    assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("not by both"));
+    assert!(
+        !change(r#"{"history_revisions":5}"#).contains("history_ms"),
+        "one takes the other's place"
+    );
+    for name in names.into_iter().chain(names) {
+        ok(member, &["--keyspace", name, "put", "k", "v"]);
+    }
+    ok(member, &["keyspace", "suspend", "suspended"]);
+    limit("suspended", "0");
+
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    let member = &cluster.members[0];
+    wait_serving(&member.client(), Duration::from_secs(30)).expect("it starts again");
+    let has_first = |name| ctl(member, &["--keyspace", name, "get", "k", "--rev=2"]).code == 0;
+    let loses_first = |name| {
+        let limit = Instant::now() + Duration::from_secs(30);
+        while has_first(name) {
+            assert!(Instant::now() < limit, "{name} is not compacted");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        ctl(member, &["--keyspace", name, "get", "k", "--rev=2"]).fails("has been compacted");
+    };
+    loses_first("plain");
+    loses_first("back");
+    assert!(has_first("all") && has_first("long"));
+    ok(member, &["keyspace", "limit", "long", "--history=1s"]);
+    loses_first("long");
+    ok(member, &["keyspace", "limit", "suspended", "--history=all"]);
+    ok(member, &["keyspace", "resume", "suspended"]);
+    assert!(has_first("all") && has_first("suspended"));
+}
+
+#[test]
 fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     let cluster = Cluster::start("keyspaces", 1, &[]);
     let member = &cluster.members[0];

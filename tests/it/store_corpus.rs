@@ -132,7 +132,9 @@ fn the_inputs_made_by_hand_are_what_they_are_called_and_committed() {
 
 #[test]
 fn a_store_of_an_earlier_format_is_whole() {
-    assert!(fuzz_open(&std::fs::read(corpus().join("forest-of-format-2")).expect("committed")));
+    for name in ["forest-of-format-2", "buffered-of-format-3"] {
+        assert!(fuzz_open(&std::fs::read(corpus().join(name)).expect("committed")), "{name}");
+    }
 }
 
 /// Bytes of every input changed a little, checksums made right: a poor fuzzer, but in every test

@@ -96,6 +96,8 @@ impl KeyspacesService {
                 watchers: limits.of(Limit::Watchers),
                 requests_per_second: limits.of(Limit::RequestsPerSecond),
                 bytes_per_second: limits.of(Limit::BytesPerSecond),
+                history_ms: limits.of(Limit::HistoryMs),
+                history_revisions: limits.of(Limit::HistoryRevisions),
             }),
             placement: listed.placement.as_deref().map(places::placement_to_proto),
             cluster_id: keyspace_id(self.node.cluster_id(), group).0,
@@ -172,6 +174,7 @@ impl Keyspaces for KeyspacesService {
         let pb::KeyspaceChangeRequest { name, quota_bytes, phase, limits, copies, pins } =
             request.get_ref().clone();
         let phase = phase.map(phase_from_proto).transpose()?;
+        let limits = limits.map(limits_from_proto).transpose()?;
         let group = self.find(&name).await?;
         if phase.is_some() && self.phase(group) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
@@ -180,7 +183,7 @@ impl Keyspaces for KeyspacesService {
             let pins = pins.into_iter().map(NodeId).collect();
             self.place(PlaceCommand::Want { group, copies, pins }).await?;
         }
-        if let Some(limits) = limits.map(limits_from_proto) {
+        if let Some(limits) = limits {
             self.node.propose_root(RootCommand::LimitKeyspace { group, limits }).await?;
         }
         self.node.propose_root(RootCommand::ChangeKeyspace { group, quota_bytes, phase }).await?;
@@ -262,15 +265,21 @@ impl Keyspaces for KeyspacesService {
     }
 }
 
-fn limits_from_proto(limits: pb::KeyspaceLimits) -> Vec<(Limit, u64)> {
+fn limits_from_proto(limits: pb::KeyspaceLimits) -> Result<Vec<(Limit, u64)>, Status> {
+    if limits.history_ms() > 0 && limits.history_revisions() > 0 {
+        let why = "quorate: history is kept by time or by revisions, not by both";
+        return Err(Status::invalid_argument(why));
+    }
     let all = [
         (Limit::Keys, limits.keys),
         (Limit::Leases, limits.leases),
         (Limit::Watchers, limits.watchers),
         (Limit::RequestsPerSecond, limits.requests_per_second),
         (Limit::BytesPerSecond, limits.bytes_per_second),
+        (Limit::HistoryMs, limits.history_ms),
+        (Limit::HistoryRevisions, limits.history_revisions),
     ];
-    all.into_iter().filter_map(|(limit, most)| Some((limit, most?))).collect()
+    Ok(all.into_iter().filter_map(|(limit, most)| Some((limit, most?))).collect())
 }
 
 fn phase_to_proto(phase: Phase) -> pb::KeyspacePhase {

@@ -542,3 +542,39 @@ fn too_many_requests_are_refused_at_once_and_cancelled_ones_are_forgotten() {
     assert!(!cluster.answers.contains_key(&tokens[0]));
     assert_eq!(cluster.member(id).core.pending(), 0);
 }
+
+#[test]
+fn a_leader_that_lags_in_group_1_does_not_take_its_group_back_to_an_older_membership() {
+    let group = GroupId(2);
+    let mut cluster = Cluster::settled(3, 2, |config| config.core.healthy_ms = 100);
+    cluster.run(2_000);
+    let (first, leader) = (cluster.leader(ROOT).unwrap(), cluster.leader(group).unwrap());
+    let late = cluster.ids().into_iter().find(|id| ![first, leader].contains(id)).unwrap();
+    let mut held = Vec::new();
+    let mut lag = |cluster: &mut Cluster| {
+        cluster.nodes.get_mut(&late).unwrap().held_applies = Some(Vec::new());
+        cluster.run(10);
+        let jobs = cluster.nodes.get_mut(&late).unwrap().held_applies.as_mut().unwrap();
+        held.extend(jobs.extract_if(.., |job| job.group == ROOT));
+        cluster.apply_held(late);
+    };
+    let learners =
+        |cluster: &Cluster| cluster.member(late).core.status(group).unwrap().conf.learners;
+    let peer_urls = super::cluster::url(4);
+    let change = MembershipChange::Add { peer_urls, learner: true, unix_seconds: 1 };
+    cluster.ask(first, |token| Action::Membership { token, change });
+    (0..100).for_each(|_| lag(&mut cluster));
+    let [new] = learners(&cluster)[..] else { panic!("the group has not followed") };
+    cluster.ask(leader, |token| Action::Transfer { group, token, to: late });
+    for _ in 0..200 {
+        lag(&mut cluster);
+        assert_eq!(learners(&cluster), [new]);
+    }
+    assert_eq!(cluster.leader(group), Some(late));
+
+    cluster.nodes.get_mut(&late).unwrap().held_applies = Some(held);
+    cluster.apply_held(late);
+    let change = MembershipChange::Remove { id: new };
+    cluster.call(first, |token| Action::Membership { token, change }).expect("it follows again");
+    assert_eq!(learners(&cluster), []);
+}

@@ -61,6 +61,9 @@ pub enum Keyspace {
         /// Written and sent by each member, as 20MB
         #[arg(long, value_parser = bytes)]
         bytes_per_second: Option<u64>,
+        /// What is older is compacted: as 1h or 1000revisions; `all` keeps all, 0 what the members keep
+        #[arg(long, value_parser = history)]
+        history: Option<History>,
     },
     /// Write a snapshot of one, which etcd takes too, without being one of its users
     Export { name: String, file: PathBuf },
@@ -114,6 +117,28 @@ fn bytes(text: &str) -> Result<u64, String> {
     size.ok_or_else(|| "say 500MB, 2GiB or a number of bytes".to_string())
 }
 
+/// One of the two at most is not 0.
+#[derive(Clone, Copy)]
+pub struct History {
+    ms: u64,
+    revisions: u64,
+}
+
+/// So many revisions that there will never be more.
+const ALL_REVISIONS: u64 = i64::MAX as u64;
+
+/// A bare number would be hours to `--auto-compaction-retention`: whoever took it so here would lose history.
+fn history(text: &str) -> Result<History, String> {
+    let by_count = |revisions| History { ms: 0, revisions };
+    let by_time = |nanos: u64| History { ms: nanos.div_ceil(1_000_000), revisions: 0 };
+    let said = match text.strip_suffix("revisions") {
+        Some(count) => count.trim().parse().ok().map(by_count),
+        None if text == "all" => Some(by_count(ALL_REVISIONS)),
+        None => crate::duration::nanos(text).map(by_time),
+    };
+    said.ok_or_else(|| "say 1h, 30m, 1000revisions, all or 0".to_string())
+}
+
 impl Keyspace {
     pub async fn run(&self, ctl: &Ctl) -> Done {
         let mut client = KeyspacesClient::new(ctl.member().await?);
@@ -148,6 +173,7 @@ impl Keyspace {
                 watchers,
                 requests_per_second,
                 bytes_per_second,
+                history,
             } => {
                 let limits = Some(pb::KeyspaceLimits {
                     keys,
@@ -155,6 +181,8 @@ impl Keyspace {
                     watchers,
                     requests_per_second,
                     bytes_per_second,
+                    history_ms: history.map(|it| it.ms),
+                    history_revisions: history.map(|it| it.revisions),
                 });
                 let request =
                     pb::KeyspaceChangeRequest { name: name.clone(), limits, ..Default::default() };
@@ -264,8 +292,13 @@ fn limits(of: pb::KeyspaceLimits) -> String {
         ("requests-per-second", of.requests_per_second),
         ("bytes-per-second", of.bytes_per_second),
     ];
-    let set: Vec<String> =
-        all.into_iter().filter_map(|(name, most)| Some(format!("{name}={}", most?))).collect();
+    let history = match (of.history_ms, of.history_revisions) {
+        (Some(ms), _) => Some(crate::duration::text(ms)),
+        (_, Some(ALL_REVISIONS..)) => Some("all".to_string()),
+        (_, count) => count.map(|count| format!("{count}revisions")),
+    };
+    let set = all.into_iter().filter_map(|(name, most)| Some(format!("{name}={}", most?)));
+    let set: Vec<String> = set.chain(history.map(|it| format!("history={it}"))).collect();
     if set.is_empty() { "-".to_string() } else { set.join(" ") }
 }
 
