@@ -8,11 +8,13 @@ use crate::loads::{self, Load, VALUE_BYTES};
 use bytes::Bytes;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use std::cell::Cell;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 const IN_USE: &[&str] = &["awake", "unfolded"];
+const ETCDS: usize = 100;
 
 pub async fn run(options: &Options, count: u64) {
     println!("\n== {count} keyspaces on 3 members; processor and memory for each member");
@@ -68,6 +70,37 @@ pub async fn run(options: &Options, count: u64) {
     if options.keys > 0 {
         neighbours(&cluster, options).await;
     }
+    drop(cluster);
+    if let Some(etcd) = &options.etcd {
+        etcds(etcd).await;
+    }
+}
+
+/// What a machine bears that has one for each of so many tenants. They have no peers to talk to, which flatters them.
+async fn etcds(binary: &Path) {
+    println!("\n== {ETCDS} etcds of one member");
+    let (mut all, mut took) = (Vec::new(), Vec::new());
+    for _ in 0..ETCDS {
+        let began = Instant::now();
+        let one = Cluster::start(Kind::Etcd, binary, 1, false);
+        loads::wait_ready(&one).await;
+        took.push(began.elapsed().as_secs_f64() * 1e3);
+        all.push(one);
+    }
+    println!("one more is made in {:.0} ms", crate::median(took));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let ran = |all: &[Cluster]| all.iter().map(Cluster::ran).sum::<Duration>();
+    let before = ran(&all);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    println!("idle: {:.1} % of a core", (ran(&all) - before).as_secs_f64() / 5.0 * 100.0);
+    println!("memory: {} MB", all.iter().map(Cluster::heap_bytes).sum::<u64>() / 1_000_000);
+    all.iter_mut().for_each(|one| one.members_mut()[0].kill());
+    let began = Instant::now();
+    all.iter_mut().for_each(|one| one.members_mut()[0].start());
+    for one in &all {
+        loads::wait_ready(one).await;
+    }
+    println!("they start, and have all answered a linearizable get after {:.2?}", began.elapsed());
 }
 
 fn name(n: u64) -> String {

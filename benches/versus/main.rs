@@ -65,7 +65,7 @@ struct Options {
     /// Only this: a Kubernetes-like load on one server (etcd if it is given) for so many minutes.
     #[arg(long)]
     mix: Option<u64>,
-    /// Only this: so many keyspaces on three members; one of them gets --keys.
+    /// Only this: so many keyspaces on three members; one of them gets --keys. With --etcd, 100 etcds after them.
     #[arg(long)]
     keyspaces: Option<u64>,
     /// Only this: puts while the file of --keys keys gets shorter.
