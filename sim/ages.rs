@@ -23,11 +23,12 @@ fn some_ms(plan: &Plan, draw: &mut Prng) -> u64 {
 
 /// For one keyspace: a time of its own, all of its history, or what the others keep.
 pub fn some_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
-    match draw.below(4) {
-        0 => vec![(Limit::HistoryRevisions, u64::MAX)],
-        1 => vec![(Limit::HistoryMs, 0), (Limit::HistoryRevisions, 0)],
-        _ => vec![(Limit::HistoryMs, some_ms(plan, draw))],
-    }
+    let (ms, revisions) = match draw.below(4) {
+        0 => (0, u64::MAX),
+        1 => (0, 0),
+        _ => (some_ms(plan, draw), 0),
+    };
+    vec![(Limit::HistoryMs, ms), (Limit::HistoryRevisions, revisions)]
 }
 
 /// For how long the group's history is kept by `root`; `None` is for ever.

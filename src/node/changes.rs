@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 /// A change that passed the leader's checks and waits until another one is applied.
 pub(super) type WaitingConf = (RequestId, RootChange, u64);
 
-/// A removed member ends at the latest after this long: everybody else may be gone as well.
+/// A removed member that nobody needs ends at the latest after this long: everybody else may be gone as well.
 const LINGER_MS: u64 = 60_000;
 
 /// The cluster has removed this member.
@@ -27,6 +27,9 @@ pub(super) struct Removal {
     since_ms: Option<u64>,
     /// Who has refused it, and so has applied the removal.
     told_by: BTreeSet<NodeId>,
+    /// Those who stay were no quorum without it: if they have not heard of the removal, they cannot go on until
+    /// it tells them.
+    is_needed: bool,
 }
 
 /// Between the campaigns of two voters that have nothing to wait for.
@@ -305,7 +308,11 @@ impl Core {
     /// quorum of those that remain has shown, by refusing it, that they have applied the removal.
     pub(super) fn check_removal(&mut self) {
         if self.removal.is_none() && self.root.removed.contains(&self.config.node) {
-            self.removal = Some(Removal { since_ms: Some(self.now_ms), told_by: BTreeSet::new() });
+            // Raft has not been given the change yet.
+            let before = &self.groups[&GroupId::ROOT].conf;
+            let is_needed = !quorum::holds(before, |id| !self.root.removed.contains(&id));
+            let (since_ms, told_by) = (Some(self.now_ms), BTreeSet::new());
+            self.removal = Some(Removal { since_ms, told_by, is_needed });
             self.fail_requests(&ApiError::Stopped);
         }
         self.tick_removal();
@@ -332,7 +339,7 @@ impl Core {
         let conf = self.groups.get(&GroupId::ROOT).map(|entry| entry.conf.clone());
         let known =
             conf.is_some_and(|conf| quorum::holds(&conf, |id| removal.told_by.contains(&id)));
-        if known || now >= since + LINGER_MS {
+        if known || !removal.is_needed && now >= since + LINGER_MS {
             self.stop_for = Some(StopReason::Removed);
         }
     }

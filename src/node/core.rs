@@ -509,11 +509,11 @@ impl Core {
         };
         let now = self.now_ms;
         let entry = self.group_mut(group);
-        if entry.compactor.as_ref().map(|it| it.retention) != retention {
-            entry.compactor = retention.map(Compactor::new);
-        }
+        let Some(retention) = retention else { return entry.compactor = None };
         let (revision, compacted, leads) = (entry.revision, entry.compacted, entry.leads());
-        let Some(compactor) = &mut entry.compactor else { return };
+        let compactor = entry.compactor.get_or_insert_with(|| Compactor::new(retention));
+        // What it has seen stays true: a shorter time frees space at once.
+        compactor.retention = retention;
         let Some(progress) = compactor.look(now, revision, compacted, leads) else { return };
         self.out.push(Effect::Tell(Told::Compacts(group, progress)));
         let compact =

@@ -174,10 +174,25 @@ impl Core {
             self.lead_move(group, placement);
         } else if let Some(change) = self.conf_change_due(group)
             && self.knows_membership_for(group)
+            && !self.hands_over_to_stay(group)
         {
             // Refused while another is under way; the next tick tries again.
             self.host.step(group, Input::ProposeConfChange(change));
         }
+    }
+
+    /// A leader that is to lose its vote lets one who stays and keeps up see to that. Else the group would be left to
+    /// an election timeout, and what is forwarded meanwhile to its clients' deadlines.
+    fn hands_over_to_stay(&mut self, group: GroupId) -> bool {
+        let stay = self.wanted_conf().voters;
+        let Some(status) = self.status(group).filter(|it| !stay.contains(&it.id)) else {
+            return false;
+        };
+        let level = status.progress.iter().filter(|peer| peer.matched >= status.commit);
+        let level: Vec<NodeId> =
+            level.map(|peer| peer.id).filter(|id| self.is_present(*id)).collect();
+        self.hand_over_to(group, |id| stay.contains(&id) && level.contains(&id));
+        self.host.replica(group).is_some_and(|replica| replica.hands_over())
     }
 
     /// Whether the membership here is as new as any that the group's former leaders have followed; if not, it is

@@ -47,7 +47,7 @@ pub enum Limit {
     RequestsPerSecond,
     /// Of what is written, and of answers and events.
     BytesPerSecond,
-    /// Older history is compacted. One of these two takes the place of the other, and of what the members are told.
+    /// Older history is compacted. At most one of these two is set, and takes the place of what the members are told.
     HistoryMs,
     HistoryRevisions,
 }
@@ -71,9 +71,6 @@ impl Limits {
     }
     pub fn set(&mut self, limit: Limit, most: u64) {
         let mut all = self.all();
-        if matches!(limit, Limit::HistoryMs | Limit::HistoryRevisions) && most > 0 {
-            (all[Limit::HistoryMs as usize], all[Limit::HistoryRevisions as usize]) = (0, 0);
-        }
         all[limit as usize] = most;
         *self = Limits::of_all(all);
     }

@@ -46,11 +46,15 @@ fn a_keyspace_keeps_as_much_history_as_it_is_told() {
     limit("suspended", "all");
     limit("back", "all");
     assert!(!limit("back", "0").contains("history"));
-    ctl(member, &["keyspace", "limit", "long", "--history=72"]).fails("say 1h");
+    for unclear in ["72", "0s", "0revisions"] {
+        ctl(member, &["keyspace", "limit", "long", "--history", unclear]).fails("say 1h");
+    }
     let change = |limits| {
         let body = format!(r#"{{"name":"long","limits":{limits}}}"#);
         ask(&member.client(), "x", "/v3/keyspace/change", &body).1
     };
+    assert!(!change(r#"{"history_revisions":0}"#).contains("history"), "either says it of both");
+    limit("long", "1h");
     assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("not by both"));
     assert!(
         !change(r#"{"history_revisions":5}"#).contains("history_ms"),

@@ -270,14 +270,15 @@ fn limits_from_proto(limits: pb::KeyspaceLimits) -> Result<Vec<(Limit, u64)>, St
         let why = "quorate: history is kept by time or by revisions, not by both";
         return Err(Status::invalid_argument(why));
     }
+    let has_history = limits.history_ms.or(limits.history_revisions).is_some();
     let all = [
         (Limit::Keys, limits.keys),
         (Limit::Leases, limits.leases),
         (Limit::Watchers, limits.watchers),
         (Limit::RequestsPerSecond, limits.requests_per_second),
         (Limit::BytesPerSecond, limits.bytes_per_second),
-        (Limit::HistoryMs, limits.history_ms),
-        (Limit::HistoryRevisions, limits.history_revisions),
+        (Limit::HistoryMs, has_history.then(|| limits.history_ms())),
+        (Limit::HistoryRevisions, has_history.then(|| limits.history_revisions())),
     ];
     Ok(all.into_iter().filter_map(|(limit, most)| Some((limit, most?))).collect())
 }

@@ -578,3 +578,41 @@ fn a_leader_that_lags_in_group_1_does_not_take_its_group_back_to_an_older_member
     cluster.call(first, |token| Action::Membership { token, change }).expect("it follows again");
     assert_eq!(learners(&cluster), []);
 }
+
+#[test]
+fn one_of_two_that_is_removed_waits_until_the_other_knows() {
+    let mut cluster = Cluster::settled(2, 1, |config| config.core.healthy_ms = 100);
+    cluster.run(1_000);
+    let leaves = cluster.leader(ROOT).unwrap();
+    let stays = cluster.ids().into_iter().find(|id| *id != leaves).unwrap();
+    let commit = |cluster: &Cluster| cluster.member(leaves).core.commit_index(ROOT);
+    let (before, change) = (commit(&cluster), MembershipChange::Remove { id: leaves });
+    cluster.ask(leaves, |token| Action::Membership { token, change });
+    cluster.turn_until("it is committed", |cluster| commit(cluster) > before);
+    cluster.crash(stays);
+    cluster.run(90_000);
+    assert!(cluster.member(leaves).core.root().removed.contains(&leaves));
+    assert_eq!(cluster.nodes[&leaves].stopped, None);
+    cluster.start(stays).unwrap();
+    cluster.settle_at(stays, 1);
+    cluster.write(stays, ROOT, "k", "v").unwrap();
+}
+
+#[test]
+fn keyspaces_are_led_all_the_while_that_their_leader_is_removed() {
+    let group = GroupId(2);
+    let mut cluster = Cluster::settled(3, 2, |config| config.core.healthy_ms = 100);
+    cluster.run(2_000);
+    let leaves = cluster.leader(group).unwrap();
+    let stays = cluster.ids().into_iter().find(|id| *id != leaves).unwrap();
+    let change = MembershipChange::Remove { id: leaves };
+    let removal = cluster.ask(stays, |token| Action::Membership { token, change });
+    let end_ms = cluster.now_ms + 3_000;
+    while cluster.now_ms < end_ms {
+        let began_ms = cluster.now_ms;
+        cluster.write(stays, group, "k", "v").unwrap();
+        assert!(cluster.now_ms - began_ms < 300, "no election timeout is waited for");
+        cluster.run(10);
+    }
+    cluster.wait(removal).unwrap();
+}

@@ -136,6 +136,8 @@ fn history(text: &str) -> Result<History, String> {
         None if text == "all" => Some(by_count(ALL_REVISIONS)),
         None => crate::duration::nanos(text).map(by_time),
     };
+    // `0s` reads as "keep nothing", and might keep everything.
+    let said = said.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
     said.ok_or_else(|| "say 1h, 30m, 1000revisions, all or 0".to_string())
 }
 
