@@ -245,6 +245,9 @@ fn found(
     };
     if disk.exists(store_path)? {
         check_at_birth(disk, config, store_path, wal_path)?;
+        // A log that a killed process has removed must not come back without its store.
+        disk.create_dir_all(wal_path)?;
+        disk.sync_dir(wal_path)?;
         disk.unlink(store_path)?;
         disk.sync_dir(store_path.parent().expect("the store is in a directory"))?;
     }

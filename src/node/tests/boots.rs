@@ -56,6 +56,34 @@ fn founding_survives_a_crash_at_every_operation() {
     assert!(cut > 10, "only {cut} crashes");
 }
 
+/// What a killed process has removed can come back with a later power failure.
+#[test]
+fn a_second_founding_survives_being_killed_and_a_third_a_power_failure() {
+    let cut = |disk: &Arc<MemDisk>, nth| {
+        disk.set_crash_after(nth);
+        let is_cut = boot(disk_of(disk), config(nth)).is_err();
+        disk.clear_crash_after();
+        is_cut
+    };
+    for first in 1.. {
+        let begun = Arc::new(MemDisk::new(first));
+        if !cut(&begun, first) {
+            break;
+        }
+        begun.crash();
+        for (second, third) in (1..16).flat_map(|second| [4, 6, 8].map(|third| (second, third))) {
+            let disk = Arc::new(begun.fork());
+            disk.reseed(second * 10 + third);
+            cut(&disk, second);
+            disk.kill_process();
+            cut(&disk, third);
+            disk.crash();
+            boot(disk_of(&disk), config(1))
+                .unwrap_or_else(|error| panic!("cut at {first}, {second}, {third}: {error}"));
+        }
+    }
+}
+
 #[test]
 fn what_belongs_to_somebody_else_is_refused() {
     let disk = Arc::new(MemDisk::new(0));
