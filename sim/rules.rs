@@ -93,7 +93,7 @@ rules! {
     "tenant-content": "a tenant reads and watches what it has written, in a clone up to its revision, and nothing else",
     "tenant-admitted": "nobody sees a part of a clone, nor gets in with another keyspace's token or without one",
     "tenant-limit": "a keyspace gets no key, lease, watcher or byte beyond its limits, and its neighbour does",
-    "tenant-share": "a keyspace is held to its rate, and its neighbour does not wait for that",
+    "tenant-share": "a keyspace is held to its rates of requests and of bytes, and its neighbour does not wait for that",
     "misplaced": "in the calm a keyspace comes to have its copies where they should be, and no others",
     "calm-election": "while all is well nobody stands for election",
     "answered-twice": "one place in the log answers one call",

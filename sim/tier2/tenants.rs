@@ -39,7 +39,10 @@ pub const TENANTS: u64 = 2;
 const COUNT: &str = "count";
 const KEYS: usize = 4;
 const ROOT: &str = "root";
+/// What a flood is held to, by a limit on requests or on their bytes.
 const REQUESTS_PER_SECOND: u64 = 20;
+/// No tenant has it: to delete it costs its bytes and changes nothing.
+const LONG_KEY: &[u8] = &[b'k'; 1_000];
 
 /// Key, value and the revision that wrote it.
 type Row = (Bytes, Bytes, i64);
@@ -381,9 +384,18 @@ impl Tenant {
     }
 
     /// In the calm: it asks one member for far more than its rate, and its neighbour asks the same member meanwhile.
+    /// The rate is one of requests, of bytes that it reads, or of bytes that it writes.
     pub async fn flood(&self, neighbour: &Tenant) -> Checked {
+        let held = self.content(self.revision());
+        let held_bytes = held.iter().map(|(key, value, _)| key.len() + value.len()).sum();
+        let (bytes_each, ask): (Option<usize>, fn(Line) -> _) = match self.draw(3) {
+            0 => (None, read_all),
+            1 => (Some(held_bytes), read_all),
+            _ => (Some(LONG_KEY.len()), delete_long_key),
+        };
         let limits = own::KeyspaceLimits {
-            requests_per_second: Some(REQUESTS_PER_SECOND),
+            requests_per_second: bytes_each.is_none().then_some(REQUESTS_PER_SECOND),
+            bytes_per_second: bytes_each.map(|bytes| bytes as u64 * REQUESTS_PER_SECOND),
             ..Default::default()
         };
         self.change(own::KeyspaceChangeRequest { limits: Some(limits), ..Default::default() })
@@ -409,16 +421,19 @@ impl Tenant {
             })
             .await;
         let began_us = self.world.story.now_us();
-        let ask = |_| madsim::task::spawn(read(own.clone(), everything(0, true)));
+        let ask = |_| madsim::task::spawn(ask(own.clone()));
         let flood: Vec<_> = (0..4 * REQUESTS_PER_SECOND).map(ask).collect();
         self.world.sleep_us(5 * MS).await;
-        let beside = read(other, everything(0, true)).await;
+        let beside = read_all(other).await;
         let beside_us = beside.ok().map(|_| self.world.story.now_us() - began_us);
         let mut served = 0;
         for asked in flood {
             served += u64::from(matches!(asked.await, Ok(Ok(_))));
         }
-        is_fair(served, self.world.story.now_us() - began_us, beside_us)
+        is_fair(served, self.world.story.now_us() - began_us, beside_us)?;
+        let limits = Some(own::KeyspaceLimits { bytes_per_second: Some(0), ..Default::default() });
+        self.change(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
+        Ok(())
     }
 }
 
@@ -502,6 +517,15 @@ fn read(line: Line, range: pb::RangeRequest) -> BoxFuture<Vec<Row>, Status> {
     Box::pin(async {
         Ok(KvClient::new(line).range(range).await?.into_inner().kvs.into_iter().map(row).collect())
     })
+}
+
+fn read_all(line: Line) -> BoxFuture<(), Status> {
+    Box::pin(async { read(line, everything(0, true)).await.map(drop) })
+}
+
+fn delete_long_key(line: Line) -> BoxFuture<(), Status> {
+    let delete = pb::DeleteRangeRequest { key: LONG_KEY.into(), ..Default::default() };
+    Box::pin(async { KvClient::new(line).delete_range(delete).await.map(drop) })
 }
 
 /// So many watchers of everything on one stream.
