@@ -81,14 +81,8 @@ impl World {
         for m in 0..self.slots.len() {
             self.defragment(m);
         }
-        let quota = self.plan.quota_bytes;
-        let roomy = |w: &World| {
-            let live = w.slots.iter().filter_map(|slot| slot.live.as_ref());
-            let held = live.map(|live| live.applier().pressure().in_use_bytes).max();
-            held.is_some_and(|held| held < quota / 4 * 3)
-        };
         let bound_us = self.bound_us();
-        if !self.run_to(self.now_us + bound_us, roomy)? {
+        if !self.run_to(self.now_us + bound_us, World::is_roomy)? {
             // The groups themselves need more than that.
             return Ok(());
         }
@@ -97,6 +91,18 @@ impl World {
             self.lets_in(group, bound_us)?;
         }
         self.settle()
+    }
+
+    /// What each member that runs holds against its quota.
+    fn held_bytes(&self) -> impl Iterator<Item = u64> {
+        let live = self.slots.iter().filter_map(|slot| slot.live.as_ref());
+        live.map(|live| live.applier().pressure().in_use_bytes)
+    }
+
+    /// Whether all of them have a quarter of it free.
+    fn is_roomy(&self) -> bool {
+        let quota = self.plan.quota_bytes;
+        self.held_bytes().max().is_some_and(|held| quota == 0 || held < quota / 4 * 3)
     }
 
     /// The alarms of members end; one of somebody who is no member, or whose member is gone, is for
@@ -113,11 +119,14 @@ impl World {
                 *kind == AlarmKind::NoSpace && members.contains_key(id) && lives(*id)
             })
         };
+        // What was put into the groups before this one may have taken the room again.
         ensure!(
-            self.run_to(self.now_us + bound_us + 10 * SECOND, done)?,
+            self.run_to(self.now_us + bound_us + 10 * SECOND, done)? || !self.is_roomy(),
             "alarm-stays",
-            "group {group}: {:?} although there is room",
-            self.judges.history.model(group).alarms()
+            "group {group}: {:?} although there is room: of {} the members hold {:?}",
+            self.judges.history.model(group).alarms(),
+            self.plan.quota_bytes,
+            self.held_bytes().collect::<Vec<_>>()
         );
         Ok(())
     }
