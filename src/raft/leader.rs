@@ -380,7 +380,7 @@ impl Leader {
         self.transfer.as_ref().map_or(NodeId::NONE, |transfer| transfer.to)
     }
 
-    /// Whether every follower that is present has everything, knows it, and nobody waits for anything.
+    /// Whether every follower that is present has everything, and nobody waits for anything.
     pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
         let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
             true => peer.is_caught_up(common.log.last()),

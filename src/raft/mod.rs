@@ -95,7 +95,8 @@
 //! - **Leases for reads.** A paused leader's ticks lag, so time proves nothing. Reads ask a quorum.
 //! - **Transport, storage, clocks, logging.** A tick is an input; `Note`s say what happened.
 //! - **Many groups.** Coalescing of heartbeats, rest and one disk for all are `multiraft`'s;
-//!   `Replica::is_quiet`, `Input::Rest` and `Input::Wake` are what it needs of us.
+//!   `Replica::is_quiet`, `Input::Rest` and `Input::Wake` are what it needs of us; whether the followers
+//!   have applied everything it has to find out itself.
 //! - **What an entry means.** Data is bytes. Only *that* an entry is a configuration change is
 //!   known, and its verdict comes back by `Input::ConfApplied`.
 //! - **Retrying.** A proposal that was appended may be lost with its leader; nobody is told, for

@@ -160,9 +160,10 @@ impl Progress {
         }
     }
 
-    /// Streaming, with everything up to `last` there, and told that it is committed.
+    /// Streaming, with everything up to `last` there. Whether it knows that to be committed is not asked: it may
+    /// have learned it from a heartbeat, of which `sent_commit` knows nothing.
     pub fn is_caught_up(&self, last: LogIndex) -> bool {
-        self.mode == Mode::Replicate && self.matched == last && self.sent_commit == last
+        self.mode == Mode::Replicate && self.matched == last
     }
 
     /// An append of `bytes` up to `last` left (`None`: it carried no entries).

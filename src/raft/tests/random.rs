@@ -284,6 +284,7 @@ fn run(seed: u64, steps: u64, notes: &mut BTreeMap<&'static str, u64>) {
     for _ in 0..12 {
         run.calm_round();
     }
+    assert!(run.is_quiet(), "it takes no proposal to become quiet:{}", run.picture());
     // A calm cluster takes a proposal, and then has nothing more to do.
     let before = run.cluster.safety.newest_commit();
     run.propose_to_leader();
@@ -292,8 +293,7 @@ fn run(seed: u64, steps: u64, notes: &mut BTreeMap<&'static str, u64>) {
     }
     assert!(run.agrees(), "a calm cluster disagrees:{}", run.picture());
     assert!(run.cluster.safety.newest_commit() > before, "a calm cluster takes a proposal");
-    let quiet = |id: &NodeId| run.cluster.node(*id).replica().is_quiet(|_| true);
-    assert!(run.members().iter().all(quiet), "a calm cluster is quiet");
+    assert!(run.is_quiet(), "a calm cluster is quiet");
     for (name, count) in &run.cluster.notes {
         *notes.entry(name).or_default() += count;
     }
@@ -304,6 +304,10 @@ impl Run {
         let up = self.cluster.nodes.values().filter(|node| node.is_up());
         let leaders = up.map(|node| node.replica()).filter(|r| r.role() == Role::Leader);
         leaders.max_by_key(|replica| replica.term()).map(|replica| replica.id())
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.members().iter().all(|id| self.cluster.node(*id).replica().is_quiet(|_| true))
     }
 
     fn picture(&self) -> String {
