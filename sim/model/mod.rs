@@ -131,6 +131,12 @@ impl Model {
         self.leases.iter().map(row).collect()
     }
 
+    /// How many leases there are, and how many seconds the log says that they have left together.
+    pub fn leases_left(&self) -> (usize, i64) {
+        let left = |lease: &Lease| if lease.remaining > 0 { lease.remaining } else { lease.ttl };
+        (self.leases.len(), self.leases.values().map(left).sum())
+    }
+
     /// How many versions there are that somebody can ask for. A delete at the compact revision itself is
     /// one of them.
     pub fn kept(&self) -> u64 {

@@ -85,8 +85,8 @@ impl World {
         for group in self.groups().into_iter().skip(1) {
             let rests =
                 |world: &World| world.awake(group).is_empty() || !world.groups().contains(&group);
-            // While one lease after the other ends, the group has work.
-            let leases = |world: &World| world.judges.history.model(group).leases().len();
+            // While one lease after the other ends, or the log is told how they run down, the group has work.
+            let leases = |world: &World| world.judges.history.model(group).leases_left();
             let mut left = leases(self);
             while !self.run_to(self.now_us + self.bound_us(), rests)? && leases(self) < left {
                 left = leases(self);
