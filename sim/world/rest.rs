@@ -29,7 +29,7 @@ impl World {
             let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
             (world.report.restarts, found.count())
         };
-        let (terms, stops_before) = (self.terms(), stops(self));
+        let (terms, stops_before, began_us) = (self.terms(), stops(self), self.now_us);
         let idle_ms = |world: &World, m: usize| {
             let live = world.slots[m].live.as_ref();
             // Who has found its data damaged or suspects it does nothing more.
@@ -63,8 +63,10 @@ impl World {
         }
         self.groups_rest()?;
         let now = self.terms();
+        // Who has only just joined is handed its share of the keyspaces.
+        let is_new = self.slots.iter().any(|it| it.born_us + self.plan.election_us() > began_us);
         ensure!(
-            (now == terms || stops(self) != stops_before) && !is_spoilt("calm-election"),
+            (now == terms || is_new || stops(self) != stops_before) && !is_spoilt("calm-election"),
             "calm-election",
             "terms were {terms:?} and are {now:?}, and nothing has happened"
         );
