@@ -102,6 +102,8 @@ fn a_leader_that_is_left_alone_steps_down() {
 fn a_lease_ends_in_its_time() {
     let mut cluster = resting();
     let id = follower(&cluster);
+    // Until its leader has folded it.
+    cluster.run(3_000);
     let command = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 10 };
     cluster.call(id, |token| Action::Propose { group: SOME, token, command }).unwrap();
     let leases = |cluster: &Cluster| cluster.view(id, SOME).leases().unwrap().len();
