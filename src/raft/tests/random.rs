@@ -343,7 +343,8 @@ fn histories_are_safe_and_end_well() {
     if let Some(seed) = number("QUORATE_RAFT_SEED") {
         return run_named(seed, 3000, &mut notes);
     }
-    for seed in 0..number("QUORATE_RAFT_RUNS").unwrap_or(600) {
+    // In the last one a leader never gets to send the news of its last commit.
+    for seed in (0..number("QUORATE_RAFT_RUNS").unwrap_or(600)).chain([4761]) {
         run_named(seed, 3000, &mut notes);
     }
     // The histories reached what they are meant to reach.
