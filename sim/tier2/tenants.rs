@@ -388,7 +388,7 @@ impl Tenant {
     pub async fn flood(&self, neighbour: &Tenant) -> Checked {
         let held = self.content(self.revision());
         let held_bytes = held.iter().map(|(key, value, _)| key.len() + value.len()).sum();
-        let (bytes_each, ask): (Option<usize>, fn(Line) -> _) = match self.draw(3) {
+        let (bytes_each, request): (Option<usize>, fn(Line) -> _) = match self.draw(3) {
             0 => (None, read_all),
             1 => (Some(held_bytes), read_all),
             _ => (Some(LONG_KEY.len()), delete_long_key),
@@ -421,7 +421,7 @@ impl Tenant {
             })
             .await;
         let began_us = self.world.story.now_us();
-        let ask = |_| madsim::task::spawn(ask(own.clone()));
+        let ask = |_| madsim::task::spawn(request(own.clone()));
         let flood: Vec<_> = (0..4 * REQUESTS_PER_SECOND).map(ask).collect();
         self.world.sleep_us(5 * MS).await;
         let beside = read_all(other).await;
@@ -431,6 +431,7 @@ impl Tenant {
             served += u64::from(matches!(asked.await, Ok(Ok(_))));
         }
         is_fair(served, self.world.story.now_us() - began_us, beside_us)?;
+        // Its whole history is watched later, which would take longer than a call may.
         let limits = Some(own::KeyspaceLimits { bytes_per_second: Some(0), ..Default::default() });
         self.change(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
         Ok(())
