@@ -255,6 +255,10 @@ impl StateLane {
                 self.tell_pressure(&mut effects);
             }
         }
+        // Entries that were queued behind the stop must be saved too, or the store would lack what clients have seen.
+        if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
+            self.applier.request_checkpoint();
+        }
         // First: whoever has asked for a keyspace finds it when that is answered, and its watchers miss nothing.
         let begun = self.applier.take_begun().into_iter();
         effects
