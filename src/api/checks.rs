@@ -146,7 +146,7 @@ pub async fn run(node: &NodeHandle, asked: Asked, query: Query<'_>, counts: &Che
         if is_excluded && asked.checks.len() == whole(asked.page).len() {
             continue;
         }
-        let outcome = check(node, name).await;
+        let outcome = check(node, asked.page, name).await;
         counts.check(asked.page, name, outcome.is_ok());
         match outcome {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
@@ -171,7 +171,18 @@ fn whole(page: &str) -> &'static [&'static str] {
     if page == "readyz" { READY } else { LIVE }
 }
 
-async fn check(node: &NodeHandle, name: &str) -> Result<(), String> {
+async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> {
+    // A member that is catching up is alive: restarting it would only set it back.
+    if page == "readyz"
+        && name.ends_with("_read")
+        && let Some(why) = node.catching_up()
+    {
+        // With a leader it is usually a matter of milliseconds.
+        if !why.has_leader || name == "serializable_read" {
+            return Err(why.to_string());
+        }
+        node.wait_current().await.map_err(|why| why.to_string())?;
+    }
     let read = |outcome: Result<(), ApiError>| outcome.map_err(|error| row(&error).1.to_string());
     match name {
         "data_corruption" => {

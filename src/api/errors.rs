@@ -4,6 +4,7 @@
 //! included where etcd's server answers with another code than its own client library declares
 //! (marked "on the wire").
 
+use crate::node::readiness::CatchingUp;
 use crate::types::ApiError;
 use tonic::{Code, Status};
 
@@ -123,6 +124,11 @@ pub fn not_for_learners(version: Option<&[u8]>) -> Status {
         Some(..=5) => Status::unavailable(status.message()),
         _ => status,
     }
+}
+
+/// The answer of a member that has not caught up. Clients retry it, or try another member.
+pub fn catching_up(why: &CatchingUp) -> Status {
+    Status::unavailable(format!("quorate: {why}"))
 }
 
 #[cfg(test)]

@@ -35,6 +35,7 @@ use crate::multiraft::RootState;
 use crate::node::NodeHandle;
 use crate::tls::Guest;
 use crate::transport::Tunnel;
+use crate::types::keyspace::DEFAULT_KEYSPACE;
 use crate::types::limits::GRPC_OVERHEAD_BYTES;
 use crate::types::url::Url;
 use crate::types::{ApiError, GroupId, NodeId};
@@ -200,6 +201,34 @@ impl Front {
         }
         let folded = || self.0.node.figures(*group).map(|_| Found::Folded(*group));
         front.clone().map(Found::Here).or_else(folded).ok_or(ApiError::KeyspaceElsewhere)
+    }
+
+    fn route<B>(&self, name: String, request: http::Request<B>, via: &Via) -> Answering
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        match self.find(&name, via) {
+            Ok(found) => self.answer_by(found, &name, request, via),
+            Err(_) => self.answer_within(name, None, request, via.clone()),
+        }
+    }
+
+    /// Until the root group has caught up, the catalogue may be out of date on which keyspace has the name, and where.
+    fn route_when_current<B>(&self, name: String, request: http::Request<B>, via: Via) -> Answering
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let (front, begun) = (self.clone(), Begun::new(&via.load, &self.0.setup.counters));
+        Answering::of(async move {
+            if begun.is_too_many() {
+                return refusal(is_grpc(&request), &intake::refusal());
+            }
+            if let Err(why) = front.0.node.wait_current().await {
+                return refusal(is_grpc(&request), &errors::catching_up(&why));
+            }
+            drop(begun);
+            front.route(name, request, &via).await.map(TonicBody::new)
+        })
     }
 
     /// Answers in a keyspace that is `folded`, or that this member has not heard of: another may have, a moment ago.
@@ -372,6 +401,24 @@ impl Services {
         }
     }
 
+    /// `admit` and `call_as_asked` once this member has caught up: both decide by the applied state.
+    async fn call_when_current(
+        self: Arc<Services>,
+        rpc: usize,
+        request: http::Request<TonicBody>,
+    ) -> http::Response<TonicBody> {
+        if needs_leader(request.headers()) && !self.node.has_leader() {
+            return Status::from(ApiError::NoLeader).into_http();
+        }
+        let caught_up = self.node.wait_current().await.map_err(|why| errors::catching_up(&why));
+        match caught_up
+            .and_then(|()| self.admit(Some(rpc), request.uri().path(), request.headers()))
+        {
+            Ok(rpc) => self.call_as_asked(&RPCS[rpc], request).await,
+            Err(status) => status.into_http(),
+        }
+    }
+
     /// What comes before any service: unknown methods, learners, members without a leader.
     fn admit(
         &self,
@@ -433,10 +480,10 @@ impl Answer for Front {
         };
         match named {
             Ok(None) => self.answer_here(request, via),
-            Ok(Some(name)) => match self.find(&name, via) {
-                Ok(found) => self.answer_by(found, &name, request, via),
-                Err(_) => self.answer_within(name, None, request, via.clone()),
-            },
+            Ok(Some(name)) if self.0.node.is_current() || name == DEFAULT_KEYSPACE => {
+                self.route(name, request, via)
+            }
+            Ok(Some(name)) => self.route_when_current(name, request, via.clone()),
             Err(status) => Answering::of(std::future::ready(refusal(is_grpc(&request), &status))),
         }
     }
@@ -474,13 +521,16 @@ impl Front {
             Call { rpc, front, began, span, is_over: false, _begun: begun }
         });
         let deadline = Deadline::of(request.headers(), self);
-        let admitted = match is_too_many {
-            true => Err(intake::refusal()),
-            false => services.admit(found, path, request.headers()),
-        };
-        let inner: BoxFuture<_> = match admitted {
-            Ok(rpc) => Box::pin(services.clone().call_as_asked(&RPCS[rpc], request)),
-            Err(status) => Box::pin(std::future::ready(status.into_http())),
+        let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
+        let inner: BoxFuture<_> = match found {
+            _ if is_too_many => refuse(intake::refusal()),
+            Some(rpc) if !services.node.is_current() && RPCS[rpc].needs_state() => {
+                Box::pin(services.clone().call_when_current(rpc, request))
+            }
+            _ => match services.admit(found, path, request.headers()) {
+                Ok(rpc) => Box::pin(services.clone().call_as_asked(&RPCS[rpc], request)),
+                Err(status) => refuse(status),
+            },
         };
         Answering { inner, call, deadline, limit: services.message_bytes_max }
     }

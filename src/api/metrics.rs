@@ -10,6 +10,7 @@ use super::timing;
 use crate::node::NodeHandle;
 use crate::node::handle::MemberStatus;
 use crate::node::metrics::{Page, Type};
+use crate::node::readiness::Cause;
 use crate::node::slots::Figures;
 use crate::types::command::AlarmKind;
 use crate::types::version::{API_VERSION, ETCD_VERSION};
@@ -72,6 +73,17 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
         Type::Counter,
         "Total number of events sent by this member.",
         watches.events_sent,
+    );
+    let name = "quorate_replicas_catching_up";
+    page.family(name, Type::Gauge, "Replicas that serve no clients until they have caught up.");
+    for cause in Cause::ALL {
+        page.value(name, &[("cause", cause.label())], node.replicas_catching_up(cause));
+    }
+    page.one(
+        "quorate_server_is_current",
+        Type::Gauge,
+        "Whether this member has caught up since its start. While it is 0, no keyspace is served.",
+        u64::from(node.is_current()),
     );
     node.metrics(page);
 }

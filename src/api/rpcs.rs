@@ -64,6 +64,10 @@ impl Rpc {
     pub fn is_paced(&self) -> bool {
         self.access != Access::Open && self.kind != Kind::BidiStream
     }
+    /// Whether the answer depends on the applied state. Only gRPC's liveness check does not.
+    pub fn needs_state(&self) -> bool {
+        self.service() != "grpc.health.v1.Health"
+    }
     pub fn service(&self) -> &'static str {
         split(self.path).map_or("", |(service, _)| service)
     }

@@ -394,9 +394,11 @@ impl Core {
     /// others took too long.
     pub(super) fn finish_stop(&mut self) {
         let Some(since) = self.stopping_since_ms else { return };
-        let others = |entry: &super::group::Group| {
-            entry.leads() && entry.conf.voters.iter().any(|&voter| voter != self.config.node)
+        let may_lead = |voter: &NodeId| {
+            *voter != self.config.node && self.peers.get(voter).is_none_or(|peer| peer.up)
         };
+        let others =
+            |entry: &super::group::Group| entry.leads() && entry.conf.voters.iter().any(may_lead);
         let leads = self.group_ids().any(|group| others(&self.groups[&group]));
         if !leads || self.now_ms >= since + 2 * self.config.election_ms() {
             self.stop_for.get_or_insert(StopReason::Asked);

@@ -10,6 +10,7 @@ use super::lanes::Lanes;
 use super::lanes::state::StateJob;
 use super::mailbox::Mailbox;
 use super::metrics::Metrics;
+use super::readiness::Readiness;
 use super::slots::{GroupSlot, Slots};
 use super::streams::Streams;
 use super::telling::{Expected, Teller};
@@ -134,6 +135,7 @@ pub struct Shared {
     pub state: Mailbox<StateJob>,
     pub waiters: Waiters,
     pub(super) slots: Slots,
+    pub(super) readiness: Readiness,
     /// How often watchers that asked for it are told of progress.
     pub progress_interval_ms: u64,
     /// See `CheckpointPolicy::fold_ms`.
@@ -186,6 +188,7 @@ impl Shared {
             waiters: Waiters::default(),
             state: Mailbox::default(),
             slots: Slots::default(),
+            readiness: Readiness::default(),
             fold_ms: CheckpointPolicy::default().fold_ms,
             progress_interval_ms,
             root: Mutex::new(root),

@@ -24,6 +24,7 @@ mod tell;
 
 use super::action::{Action, StopReason};
 use super::bell::Woken;
+use super::clean_shutdown::{Marker, Position};
 use super::core::Core;
 use super::effect::{Effect, publish};
 use super::engine::Engine;
@@ -35,13 +36,13 @@ use super::lanes::{self, LogLane, StateLane, StoreLane};
 use super::mailbox::Mailbox;
 use super::shared::{Ended, Shared, lock};
 use super::streams::Streams;
-use super::watching;
+use super::{readiness, watching};
 use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
 use crate::multiraft::turn::{SoftState, Stepped};
-use crate::types::{GroupId, StorageError};
+use crate::types::{GroupId, LogIndex, StorageError};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Steps of the log's upkeep between two heartbeats; each is about a megabyte and a sync.
@@ -58,11 +59,17 @@ const STORE_UPKEEP: Duration = Duration::from_secs(1);
 /// How often watchers are looked at that need no event: progress, catching up.
 const WATCH_UPKEEP: Duration = Duration::from_millis(100);
 
+/// Each group's last log index, as the core's task leaves it when it ends.
+type LogEnds = Arc<Mutex<Vec<(GroupId, LogIndex)>>>;
+
 /// The tasks of a running member.
 pub struct Running {
     pub handle: NodeHandle,
     tasks: Vec<TaskHandle>,
     streams: Arc<Streams>,
+    log_ends: LogEnds,
+    /// Set by `start::open`, which knows the data directory.
+    pub(super) marker: Option<Marker>,
     /// The data directory is this process's until every task has ended.
     _lock: Box<dyn DiskLock>,
 }
@@ -86,6 +93,15 @@ impl Running {
     pub fn why(&self) -> Ended {
         self.handle.shared.take_end().unwrap_or(Ended::Asked)
     }
+
+    /// Where the replicas that had caught up stand, once every task has ended.
+    pub(super) fn final_positions(&self) -> Vec<Position> {
+        let position = |&(group, last): &(GroupId, LogIndex)| {
+            let applied = self.handle.figures(group)?.applied;
+            self.handle.is_group_current(group).then_some(Position { group, applied, last })
+        };
+        lock(&self.log_ends).iter().filter_map(position).collect()
+    }
 }
 
 /// Starts the tasks around a member that `boot` has opened.
@@ -98,7 +114,8 @@ pub fn start(shared: Arc<Shared>, member: Engine, streams: Arc<Streams>) -> Runn
         store: Arc::default(),
         is_save_urgent: Arc::default(),
     };
-    let core = CoreTask { ways: ways.clone(), core, log };
+    let log_ends = LogEnds::default();
+    let core = CoreTask { ways: ways.clone(), core, log, log_ends: log_ends.clone() };
     let state = StateTask { ways: ways.clone(), lane: state };
     let store = StoreTask { ways, lane: store };
     let tasks = &shared.io.tasks;
@@ -108,8 +125,9 @@ pub fn start(shared: Arc<Shared>, member: Engine, streams: Arc<Streams>) -> Runn
         tasks.spawn("store", TaskKind::Dedicated, Box::pin(store.run())),
         tasks.spawn("reads", TaskKind::Dedicated, Box::pin(lanes::run(shared.clone()))),
         tasks.spawn("watch-upkeep", TaskKind::Shared, Box::pin(watch_upkeep(shared.clone()))),
+        tasks.spawn("readiness", TaskKind::Shared, Box::pin(readiness::run(shared.clone()))),
     ];
-    Running { handle: NodeHandle::new(shared), tasks, streams, _lock: lock }
+    Running { handle: NodeHandle::new(shared), tasks, streams, log_ends, marker: None, _lock: lock }
 }
 
 fn now_ms(clock: &dyn Clock) -> u64 {
@@ -193,6 +211,7 @@ struct CoreTask {
     ways: Ways,
     core: Core,
     log: LogLane,
+    log_ends: LogEnds,
 }
 
 impl CoreTask {
@@ -202,6 +221,8 @@ impl CoreTask {
             self.ways.shared.end(Ended::Storage(error));
         }
         self.ways.shared.state.send(StateJob::Stop);
+        let end = |group| Some((group, self.core.logged(group)?.1));
+        *lock(&self.log_ends) = self.core.group_ids().filter_map(end).collect();
     }
 
     async fn turns(&mut self) -> Result<(), StorageError> {

@@ -271,7 +271,10 @@ impl Shared {
                 folded.over.notify_waiters();
                 (folded.standing.copy(), folded.figures.refused)
             }
-            _ => Default::default(),
+            _ => {
+                self.readiness.add(group, applied);
+                Default::default()
+            }
         };
         let slot = GroupSlot {
             group,
@@ -315,6 +318,7 @@ impl Shared {
                 }
             }
         }
+        gone.into_iter().for_each(|group| self.readiness.remove(group));
         for group in changed {
             if let Some(Held::Slot(slot)) = slots.get(&group) {
                 slot.follow(&root, self.node);

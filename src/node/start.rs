@@ -6,18 +6,22 @@
 //! clients' connections.
 
 use super::boot::{self, BootConfig, BootError};
+use super::clean_shutdown::Marker;
 use super::handle::RequestLimits;
 use super::shared::{Ended, Observer, Shared};
 use super::shell::{self, Running};
 use super::streams::Streams;
 use super::telling::Expected;
 use crate::io::{BoxFutureRef, Clock, Io, until};
+use crate::multiraft::turn::BOOT_INDEX;
 use crate::transport::{LocalIdentity, StartError};
+use crate::types::GroupId;
 use crate::types::version::QUORATE_VERSION;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long an orderly stop may take before the process ends all the same.
+/// How long the last checkpoint of a graceful stop may take before the process ends without it.
 const STOP_LIMIT: Duration = Duration::from_millis(1_800);
 
 /// What a start needs besides the data directory's part.
@@ -109,18 +113,39 @@ async fn opening(
         .await
         .map_err(OpenError::Peers)?;
     let _ = shared.streams.set(streams.clone());
-    Ok(shell::start(shared, member, streams))
+    // Last, so that a start that is refused leaves the marker in place.
+    let marker = Marker::new(&data_dir, member.core.config().incarnation);
+    let positions = marker.take(&*io.disk).map_err(|error| {
+        streams.stop();
+        OpenError::Boot(error.into())
+    })?;
+    for position in positions.iter().filter(|position| position.matches(&member.core)) {
+        shared.readiness.remove(position.group);
+    }
+    if member.core.logged(GroupId::ROOT).is_some_and(|(_, last)| last <= BOOT_INDEX) {
+        shared.readiness.mark_all_new();
+    }
+    let mut running = shell::start(shared, member, streams);
+    running.marker = Some(marker);
+    Ok(running)
 }
 
 /// Ends the member in order: leadership handed over, a last checkpoint, every task ended; or not
 /// quite, when that takes too long.
 pub async fn close(running: &Running, clock: &dyn Clock) -> Ended {
     running.stop();
-    match until(clock, clock.now() + STOP_LIMIT, running.ended()).await {
-        Some(ended) => ended,
-        None => {
-            tracing::warn!("the member did not stop in time; what is in the log is safe");
-            running.why()
-        }
+    let shared = &running.handle.shared;
+    // The core gives up handing over leadership after two election timeouts.
+    let handover = 2 * Duration::from_millis(shared.election_ms.load(Ordering::Relaxed));
+    until(clock, clock.now() + handover, shared.stopping()).await;
+    let Some(ended) = until(clock, clock.now() + STOP_LIMIT, running.ended()).await else {
+        tracing::warn!("the member did not stop in time; what is in the log is safe");
+        return running.why();
+    };
+    if let (Ended::Asked, Some(marker)) = (&ended, &running.marker)
+        && let Err(error) = marker.write(&*shared.io.disk, &running.final_positions())
+    {
+        tracing::warn!(%error, "cannot record the clean shutdown; the next start needs a quorum");
     }
+    ended
 }

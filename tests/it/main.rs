@@ -33,6 +33,7 @@ mod patience;
 mod peers;
 mod placement;
 mod quoratectl;
+mod readiness;
 mod recipes;
 mod recovery;
 mod semantics;

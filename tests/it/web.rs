@@ -136,7 +136,7 @@ impl Stream {
             self.waiting.extend(piece);
         }
     }
-    fn whole(mut self) -> Answer {
+    pub fn whole(mut self) -> Answer {
         let mut body = std::mem::take(&mut self.waiting);
         loop {
             let piece = self.piece();
