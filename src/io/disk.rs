@@ -44,6 +44,11 @@ pub trait Disk: Send + Sync + Debug {
     /// Replaces `to` if it exists. Durable after `sync_dir` on the directory of both.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError>;
     fn unlink(&self, path: &Path) -> Result<(), StorageError>;
+    /// Removes `dir` if it is empty, and fails otherwise. It is for tidying up, so a disk may leave
+    /// the directory in place, as this default does.
+    fn remove_dir(&self, _dir: &Path) -> Result<(), StorageError> {
+        Ok(())
+    }
     fn sync_dir(&self, dir: &Path) -> Result<(), StorageError>;
     /// Takes the file at `path` (created when missing) for this process, until the lock is
     /// dropped. `StorageError::Locked` when somebody else has it.
@@ -61,6 +66,10 @@ pub trait File: Send + Sync + Debug {
     fn len(&self) -> Result<u64, StorageError>;
     fn is_empty(&self) -> Result<bool, StorageError> {
         Ok(self.len()? == 0)
+    }
+    /// The modification time in milliseconds since the Unix epoch, if the disk keeps one. For display only.
+    fn modified_unix_ms(&self) -> Option<u64> {
+        None
     }
     /// Reads at most `buf.len()` bytes; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError>;

@@ -9,7 +9,7 @@ use super::disk::{Disk, DiskLock, File, OpenMode};
 use crate::types::StorageError;
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, IoSlice};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,6 +78,10 @@ impl Disk for OsDisk {
 
     fn unlink(&self, path: &Path) -> Result<(), StorageError> {
         fs::remove_file(path).map_err(|e| StorageError::io("unlink", path, e))
+    }
+
+    fn remove_dir(&self, dir: &Path) -> Result<(), StorageError> {
+        fs::remove_dir(dir).map_err(|e| StorageError::io("rmdir", dir, e))
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<(), StorageError> {
@@ -156,6 +160,12 @@ impl File for OsFile {
     fn len(&self) -> Result<u64, StorageError> {
         self.check()?;
         Ok(self.file.metadata().map_err(|e| StorageError::io("stat", &self.path, e))?.len())
+    }
+
+    fn modified_unix_ms(&self) -> Option<u64> {
+        let metadata = self.file.metadata().ok()?;
+        let ms = metadata.mtime().checked_mul(1000)?.checked_add(metadata.mtime_nsec() / 1_000_000);
+        u64::try_from(ms?).ok()
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError> {

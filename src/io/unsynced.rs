@@ -32,6 +32,9 @@ impl Disk for UnsyncedDisk {
     fn unlink(&self, path: &Path) -> Result<(), StorageError> {
         OsDisk.unlink(path)
     }
+    fn remove_dir(&self, dir: &Path) -> Result<(), StorageError> {
+        OsDisk.remove_dir(dir)
+    }
     fn sync_dir(&self, _: &Path) -> Result<(), StorageError> {
         Ok(())
     }

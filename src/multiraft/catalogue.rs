@@ -76,6 +76,22 @@ impl Catalogue {
         Catalogue { groups, newest, ..Catalogue::default() }
     }
 
+    /// Makes a group of a new catalogue a placed one with this replica count. It starts on all the
+    /// voters it was born with; the planner then removes replicas, or adds some when members join.
+    pub fn place_on_founders(&mut self, group: GroupId, copies: u64) {
+        let Some(listed) = self.groups.get_mut(&group).map(Arc::make_mut) else { return };
+        let voters = &*listed.born;
+        listed.placement = Some(Box::new(Placement {
+            copies,
+            homes: voters.clone(),
+            target: voters.clone(),
+            holders: voters.clone(),
+            natives: voters.clone(),
+            ..Placement::default()
+        }));
+        self.has_placed = true;
+    }
+
     /// Whether the id was given out and taken back.
     pub fn is_destroyed(&self, group: GroupId) -> bool {
         group != GroupId::ROOT && group <= self.newest && !self.groups.contains_key(&group)

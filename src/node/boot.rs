@@ -258,7 +258,7 @@ fn found(
     let store = Store::create(disk.clone(), store_path, identity, config.store)?;
     let opened = groups.iter().map(|&group| Keyspace::open(group, &store));
     let mut keyspaces = opened.collect::<Result<Vec<_>, _>>()?;
-    found_store(&store, &mut keyspaces, birth, members, &BTreeMap::new())?;
+    found_store(&store, &mut keyspaces, birth, members, &BTreeMap::new(), &BTreeMap::new())?;
     drop((keyspaces, store));
     let identity =
         WalIdentity { cluster: core.cluster, node: core.node, incarnation: core.incarnation };
@@ -335,6 +335,7 @@ pub(super) fn found_store(
     birth: (LogIndex, Term),
     members: Vec<MemberRow>,
     listed: &BTreeMap<GroupId, KeyspaceInfo>,
+    replicas: &BTreeMap<GroupId, u64>,
 ) -> Result<(), StorageError> {
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id);
     let conf = ConfState::of_voters(voters.collect());
@@ -343,6 +344,9 @@ pub(super) fn found_store(
     let info = |group| listed.get(&group).cloned().unwrap_or_else(|| unnamed(group));
     let groups = keyspaces.iter().map(|keyspace| (keyspace.group(), info(keyspace.group())));
     root.catalogue = Catalogue::founded(groups, &conf.voters);
+    for (&group, &count) in replicas {
+        root.catalogue.place_on_founders(group, count);
+    }
     root.store_all(&mut root_tree)?;
     let mut trees = vec![(GroupId::ROOT, TreeKind(ROOT_TREE), root_tree.view())];
     let mut metas = BTreeMap::new();

@@ -300,7 +300,7 @@ fn build(
         }
     }
     let listed = source.listed()?;
-    found_store(&store, &mut keyspaces, birth, config.members.clone(), &listed)?;
+    found_store(&store, &mut keyspaces, birth, config.members.clone(), &listed, &BTreeMap::new())?;
     let revisions: Vec<_> = keyspaces.iter().map(|it| (it.group(), it.revision())).collect();
     drop((keyspaces, store));
     let identity = WalIdentity { cluster, node, incarnation };

@@ -119,6 +119,16 @@ impl Disk for MemDisk {
         permit.answer("unlink", path)
     }
 
+    fn remove_dir(&self, dir: &Path) -> Result<(), StorageError> {
+        if !self.list(dir)?.is_empty() {
+            return Err(StorageError::io("rmdir", dir, io::ErrorKind::DirectoryNotEmpty.into()));
+        }
+        // Directories are durable at once here, so no crash may bring back a name inside this one.
+        self.sync_dir(dir)?;
+        self.state().dirs.remove(&normal(dir));
+        Ok(())
+    }
+
     fn sync_dir(&self, dir: &Path) -> Result<(), StorageError> {
         let mut state = self.state();
         let permit = state.begin("sync directory", dir)?;
