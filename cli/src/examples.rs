@@ -35,6 +35,8 @@ downgrade validate 3.5
 downgrade enable 3.5
 downgrade cancel
 snapshot save backup.db
+snapshot status backup.db -w table
+snapshot restore backup.db --data-dir=restored
 auth enable
 auth disable --user root
 auth status

@@ -78,6 +78,7 @@ impl Hosts {
             member.set_flag("--listen-client-urls", &client);
             member.set_flag("--advertise-client-urls", &client);
             member.set_peer_url(&peer);
+            member.binary = linked("etcd");
             Host { member, client, peer }
         });
         let hosts = hosts.collect();
@@ -128,7 +129,7 @@ impl Hosts {
         self.run(Command::new("etcdctl"), args)
     }
     fn ours(&self, args: &[&str]) -> Ran {
-        self.run(Command::new(tools().join("quoratectl")), args)
+        self.run(Command::new(linked("etcdctl")), args)
     }
     /// With both, which have to say the same.
     fn both(&self, args: &[&str]) -> String {
@@ -155,6 +156,11 @@ impl Hosts {
         let data_dir = self.dir.path().join(format!("{token}-{at}"));
         let mut command = tool.command();
         command.env("ETCDCTL_API", "3").args(["snapshot", "restore"]).arg(file);
+        if matches!(tool, Tool::Linked("etcdctl")) {
+            // Runbooks pass the connection flags to every command. A user alone would need a password.
+            command.args([&format!("--endpoints={}", self.hosts[at].client), "--user=root"]);
+            command.args(self.pki.as_ref().map_or(Vec::new(), Pki::client_flags));
+        }
         command.arg(format!("--name=etcd{}", at + 1));
         command.arg(format!("--data-dir={}", data_dir.display()));
         command.arg(format!("--initial-cluster={initial_cluster}"));
@@ -186,6 +192,8 @@ fn without_drawing(text: &str) -> Vec<String> {
 #[derive(Clone, Copy, Debug)]
 enum Tool {
     Ours,
+    /// Our binary under one of etcd's names.
+    Linked(&'static str),
     Etcdctl,
     Etcdutl,
 }
@@ -194,10 +202,21 @@ impl Tool {
     fn command(self) -> Command {
         Command::new(match self {
             Tool::Ours => tools().join("quorateutl"),
+            Tool::Linked(name) => linked(name),
             Tool::Etcdctl => "etcdctl".into(),
             Tool::Etcdutl => "etcdutl".into(),
         })
     }
+}
+
+/// A link to the binary under one of etcd's names. It is not in `tools()`, which other tests put on
+/// the `PATH` ahead of the stock tools.
+pub fn linked(name: &str) -> PathBuf {
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("linked");
+    std::fs::create_dir_all(&dir).expect("made");
+    // Another test may have made the link already.
+    let _ = std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_quorate"), dir.join(name));
+    dir.join(name)
 }
 
 fn whole_notebook(name: &str, with_certificates: bool) {
@@ -263,13 +282,21 @@ fn whole_notebook(name: &str, with_certificates: bool) {
         without_drawing(&told.stdout)
     };
     assert_eq!(status(Tool::Ours, &by_ours), status(Tool::Etcdctl, &by_stock));
+    for name in ["etcdctl", "etcdutl"] {
+        assert_eq!(status(Tool::Linked(name), &by_ours), status(Tool::Ours, &by_ours));
+    }
+    hosts.ours(&["snapshot", "status", "no-such.db"]).fails("no-such.db");
     let copy = dir.join("copy");
     hosts.stop();
     std::fs::copy(hosts.hosts[1].member.data_dir.join("member/snap/db"), &copy).expect("copied");
 
     // 7: restored on all three, under another id each time. What was written since is gone.
     let mut ids = vec![members];
-    let mut sources = vec![(&by_ours, Tool::Ours), (&by_ours, Tool::Etcdctl), (&copy, Tool::Ours)];
+    let mut sources = vec![
+        (&by_ours, Tool::Linked("etcdctl")),
+        (&by_ours, Tool::Etcdctl),
+        (&copy, Tool::Linked("etcdutl")),
+    ];
     if hosts.has_etcdutl {
         sources.push((&by_stock, Tool::Etcdutl));
     }

@@ -33,6 +33,7 @@ mod top;
 mod txn;
 mod watch;
 
+use super::utl::SnapshotFile;
 use super::{Exit, examples};
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::{ContextKind, ErrorKind};
@@ -126,7 +127,7 @@ enum Command {
     Downgrade(maintenance::Downgrade),
     /// Backups
     #[command(subcommand)]
-    Snapshot(snapshot::Snapshot),
+    Snapshot(Snapshot),
     /// Whether users have to sign in
     #[command(subcommand)]
     Auth(auth::Auth),
@@ -160,6 +161,14 @@ enum Command {
     Version,
     /// Print a script that completes commands in a shell
     Completion { shell: clap_complete::Shell },
+}
+
+#[derive(Subcommand)]
+enum Snapshot {
+    #[command(flatten)]
+    Cluster(snapshot::Snapshot),
+    #[command(flatten)]
+    File(SnapshotFile),
 }
 
 /// Why a command ends early: its exit code, and what it says after `Error: `.
@@ -334,7 +343,11 @@ fn parse_as<T: FromArgMatches>(
 impl Typed {
     fn run(mut self, version: &str) -> Done {
         self.ctl.format = Format::named(&self.ctl.write_out)?;
-        if !matches!(self.command, Command::Version | Command::Completion { .. }) {
+        let is_offline = matches!(
+            self.command,
+            Command::Version | Command::Completion { .. } | Command::Snapshot(Snapshot::File(_))
+        );
+        if !is_offline {
             self.ctl.connection.ask_password("Password: ")?;
         }
         let ctl = &self.ctl;
@@ -358,7 +371,13 @@ impl Typed {
             Command::Alarm(alarm) => wait_for(Box::pin(alarm.run(ctl))),
             Command::Defrag(defrag) => wait_for(Box::pin(defrag.run(ctl))),
             Command::Downgrade(downgrade) => wait_for(Box::pin(downgrade.run(ctl))),
-            Command::Snapshot(snapshot) => wait_for(Box::pin(snapshot.run(ctl))),
+            Command::Snapshot(Snapshot::Cluster(save)) => wait_for(Box::pin(save.run(ctl))),
+            Command::Snapshot(Snapshot::File(command)) => {
+                let exit = command.run(ctl.format)?;
+                let code = exit.code;
+                exit.finish();
+                if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
+            }
             Command::Auth(auth) => wait_for(Box::pin(auth.run(ctl))),
             Command::User(user) => wait_for(Box::pin(user.run(ctl))),
             Command::Role(role) => wait_for(Box::pin(role.run(ctl))),

@@ -85,8 +85,9 @@ enum Command {
     },
 }
 
+/// The `snapshot` commands that need only a file. etcdctl 3.4 and 3.5 have them, so `ctl` offers them too.
 #[derive(Subcommand)]
-enum Snapshot {
+pub(crate) enum SnapshotFile {
     /// Print what a backup holds: hash, revision, total keys, total size
     Status {
         /// A snapshot, or a copy of a server's member/snap/db
@@ -94,6 +95,22 @@ enum Snapshot {
     },
     /// Make the data directory of a new cluster's member
     Restore(Box<restore::Restore>),
+}
+
+impl SnapshotFile {
+    pub(crate) fn run(&self, format: Format) -> Result<Exit, String> {
+        let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+        match self {
+            SnapshotFile::Status { file } => snapshot::status(&disk, file, format),
+            SnapshotFile::Restore(restore) => restore.run(),
+        }
+    }
+}
+
+#[derive(Subcommand)]
+enum Snapshot {
+    #[command(flatten)]
+    File(SnapshotFile),
     /// Write a snapshot of a member that is stopped, its log included (of a running one:
     /// quoratectl snapshot save)
     Save {
@@ -192,11 +209,10 @@ impl Typed {
                 )))
             }
             Command::Hashkv { file, rev } => snapshot::hash(&disk, &absolute(file)?, *rev, format),
-            Command::Snapshot(Snapshot::Status { file }) => snapshot::status(&disk, file, format),
+            Command::Snapshot(Snapshot::File(command)) => command.run(format),
             Command::Snapshot(Snapshot::Save { file, data_dir, wal_dir }) => {
                 snapshot::save(&disk, &absolute(file)?, data_dir, wal_dir.as_deref())
             }
-            Command::Snapshot(Snapshot::Restore(restore)) => restore.run(),
             Command::Backup(backup) => backup.run(),
         }
     }
