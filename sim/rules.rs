@@ -104,6 +104,7 @@ rules! {
     "real-time-order": "a write lies after all that was answered before it began",
     "linearizable-read": "a read sees all that was answered before it began",
     "read-uncommitted": "no read sees what is not committed",
+    "served-stale": "after a start, a member answers from no older state and by no older auth rules than before",
     "read-future": "no revision is served that the state does not have",
     "read-compacted": "no revision is served that was compacted before",
     "wrong-read": "a read's content is the model's at its revision",

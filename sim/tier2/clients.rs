@@ -22,6 +22,7 @@ use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::mvcc::is_read_only;
 use quorate::types::command::RangeRequest;
+use quorate::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::types::{Command, GroupId};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -87,6 +88,8 @@ async fn ask(world: &Arc<World>, client: &mut Client, line: Line, call: Call, lo
     match heard {
         Ok(told) => {
             story.event(0xc1, id, format!("{told:?}").as_bytes());
+            let revision = told.header().map_or(0, |header| header.revision);
+            world.note_served(host, DEFAULT_KEYSPACE, |it| it.revision = it.revision.max(revision));
             let answer = lock(&world.judge).heard(now_us, id, &call, &told);
             match answer {
                 Ok(answer) => client.heard(GroupId::ROOT, &answer),

@@ -125,7 +125,10 @@ impl Finale {
         match race(asked, self.world.sleep_us(3 * self.bound_us())).await {
             First::A(checked) => checked,
             First::B(()) => {
-                broken!("no-service", format!("a tenant waits in the calm\n  {}", self.states()))
+                broken!(
+                    "no-service",
+                    format!("a tenant waits in the calm\n  {}", self.world.states())
+                )
             }
         }
     }
@@ -150,7 +153,7 @@ impl Finale {
             }
             if self.world.story.now_us() >= until {
                 let what = "nobody serves a read within the bound after the healing";
-                return broken!("no-service", format!("{what}\n  {}", self.states()));
+                return broken!("no-service", format!("{what}\n  {}", self.world.states()));
             }
         }
         Ok(())
@@ -163,7 +166,7 @@ impl Finale {
             while !self.world.story.is_broken() && !self.serves(host).await? {
                 if self.world.story.now_us() >= until {
                     let what = "does not serve a read within the bound after the healing";
-                    let detail = format!("member {host} {what}\n  {}", self.states());
+                    let detail = format!("member {host} {what}\n  {}", self.world.states());
                     return broken!("no-service", detail);
                 }
             }
@@ -189,15 +192,6 @@ impl Finale {
         lock(&self.world.judge).history.abandon(id);
         self.world.sleep_us(self.world.plan.tick_us).await;
         Ok(false)
-    }
-
-    /// What each member says of itself.
-    fn states(&self) -> String {
-        let state = |host| {
-            let status = self.world.node(host).map(|node| node.status());
-            format!("{host}: {status:?}")
-        };
-        self.world.hosts().map(state).collect::<Vec<_>>().join("\n  ")
     }
 
     /// With all links open, both sides must say that they refuse each other.
@@ -242,7 +236,7 @@ impl Finale {
         if !settled {
             return broken!(
                 "not-converged",
-                format!("committed {}\n  {}", lock(&world.judge).committed(), self.states()),
+                format!("committed {}\n  {}", lock(&world.judge).committed(), self.world.states()),
             );
         }
         let told = || {

@@ -33,7 +33,7 @@ pub enum Told {
 }
 
 impl Told {
-    fn header(&self) -> Option<&pb::ResponseHeader> {
+    pub fn header(&self) -> Option<&pb::ResponseHeader> {
         match self {
             Told::Put(r) => r.header.as_ref(),
             Told::Delete(r) => r.header.as_ref(),

@@ -14,6 +14,7 @@ mod clients;
 mod clock;
 mod disk;
 mod finale;
+mod first_instant;
 mod judge;
 mod log;
 mod net;
@@ -50,6 +51,7 @@ const PLAY_US: u64 = 600 * SECOND;
 pub fn self_check() {
     watch::self_check();
     chaos::self_check();
+    first_instant::self_check();
     stranger::self_check();
     tenants::self_check();
 }

@@ -43,7 +43,8 @@ impl std::error::Error for Lost {}
 pub struct Line {
     world: Arc<World>,
     host: usize,
-    delays: Arc<Mutex<Prng>>,
+    /// `None` delivers at once.
+    delays: Option<Arc<Mutex<Prng>>>,
     /// Sent with every request.
     metadata: http::HeaderMap,
     is_relayed: bool,
@@ -51,7 +52,11 @@ pub struct Line {
 
 impl Line {
     pub fn new(world: Arc<World>, host: usize, delays: Arc<Mutex<Prng>>) -> Line {
-        Line { world, host, delays, metadata: http::HeaderMap::new(), is_relayed: false }
+        Line { delays: Some(delays), ..Line::without_delay(world, host) }
+    }
+
+    pub fn without_delay(world: Arc<World>, host: usize) -> Line {
+        Line { world, host, delays: None, metadata: http::HeaderMap::new(), is_relayed: false }
     }
 
     pub fn within(mut self, keyspace: &str) -> Line {
@@ -67,7 +72,7 @@ impl Line {
     }
 
     fn delay_us(&self) -> u64 {
-        super::story::lock(&self.delays).between(20, 1_500)
+        self.delays.as_ref().map_or(0, |delays| super::story::lock(delays).between(20, 1_500))
     }
 }
 

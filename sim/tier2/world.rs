@@ -4,6 +4,7 @@
 //! boot and a start (`cli::serve`, `node::start`), and the gRPC services answer for it. How it may
 //! end is judged here.
 
+use super::first_instant::{self, Served};
 use super::judge::Judge;
 use super::log::Heard;
 use super::net::{Fabric, address};
@@ -28,6 +29,7 @@ use quorate::node::{NodeHandle, start};
 use quorate::types::{Entry, GroupId, NodeId};
 use quorate_cli::config::Config;
 use quorate_cli::{serve, server_config};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
@@ -61,6 +63,8 @@ pub struct Machine {
     pub end: Option<(Role, String)>,
     /// An act of the nemesis has this machine in hand.
     pub busy: bool,
+    /// What its member has answered, by keyspace.
+    pub served: BTreeMap<String, Served>,
 }
 
 /// See the module's documentation.
@@ -85,6 +89,7 @@ impl World {
             stopping: false,
             end: None,
             busy: false,
+            served: BTreeMap::new(),
         };
         Arc::new(World {
             fabric: Fabric::new(&plan, story.clone()),
@@ -104,6 +109,20 @@ impl World {
 
     pub fn with<T>(&self, host: usize, act: impl FnOnce(&mut Machine) -> T) -> T {
         act(&mut lock(&self.machines)[host])
+    }
+
+    /// Records an answer of the member on this machine.
+    pub fn note_served(&self, host: usize, keyspace: &str, note: impl FnOnce(&mut Served)) {
+        self.with(host, |machine| note(machine.served.entry(keyspace.to_string()).or_default()));
+    }
+
+    /// What each member says of itself, for a failure's report.
+    pub fn states(&self) -> String {
+        let state = |host| match self.node(host) {
+            Some(node) => format!("{host}: {:?}", node.status()),
+            None => format!("{host}: {:?}", self.with(host, |machine| machine.end.clone())),
+        };
+        self.hosts().map(state).collect::<Vec<_>>().join("\n  ")
     }
 
     pub async fn sleep_us(&self, us: u64) {
@@ -304,6 +323,9 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
                 process.running = Some(running.clone());
             }
         });
+        if role == Role::Member {
+            first_instant::connect(&world, host);
+        }
     }
     io.tasks.spawn("beside", TaskKind::Shared, Box::pin(beside));
     running.handle.stopping().await;
