@@ -1,6 +1,9 @@
 //! What a backup holds, entry by entry in the file's order.
 
+use super::image::Image;
+use super::manifest;
 use super::rows::{self, Rows};
+use crate::bbolt;
 use crate::codec::keyspace::encode_keyspace;
 use crate::multiraft::Applier;
 use crate::mvcc::{HistoryRead, HistoryValue, KeyspaceView};
@@ -9,7 +12,7 @@ use crate::node::restore::StoreSource;
 use crate::types::{
     ApiError, GroupId, KeyspaceInfo, LogIndex, Member, NodeId, Phase, StorageError, Term,
 };
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
@@ -63,13 +66,30 @@ impl Contents {
         })
     }
 
-    fn meta(&self, group: GroupId, view: &KeyspaceView) -> Rows {
+    fn keyspace_row(&self, group: GroupId) -> Rows {
         let mut meta = Rows::new();
         if let Some(keyspace) = self.listed.get(&group) {
             let mut row = BytesMut::new();
             encode_keyspace(keyspace, &mut row);
             meta.insert(rows::KEYSPACE.to_vec(), row.to_vec());
         }
+        meta
+    }
+
+    /// The `meta` bucket of a keyspace that is copied from its export, where it was the default one.
+    fn exported_meta(&self, group: GroupId, export: &bbolt::Reader) -> Result<Rows, StorageError> {
+        let mut meta = self.keyspace_row(group);
+        let mut cursor = export.bucket(b"meta")?;
+        while let Some((key, value)) = cursor.next_entry()? {
+            if [rows::SCHEDULED_COMPACT, rows::FINISHED_COMPACT].contains(&&key[..]) {
+                meta.insert(key.to_vec(), value.to_vec());
+            }
+        }
+        Ok(meta)
+    }
+
+    fn meta(&self, group: GroupId, view: &KeyspaceView) -> Rows {
+        let mut meta = self.keyspace_row(group);
         if group == GroupId::ROOT {
             let mut set = |name: &[u8], value: Vec<u8>| meta.insert(name.to_vec(), value);
             set(rows::CONSISTENT_INDEX, self.applied.0.to_be_bytes().to_vec());
@@ -100,7 +120,7 @@ pub(super) enum Next {
 /// An entry's value, which only who writes it needs to have.
 #[derive(Debug)]
 pub(super) enum Value {
-    Row(Vec<u8>),
+    Row(Bytes),
     Version(HistoryValue),
 }
 
@@ -124,43 +144,80 @@ impl Value {
 /// Goes through all buckets in the order of their names.
 #[derive(Debug)]
 pub(super) struct Entries {
-    contents: Arc<Contents>,
-    /// Name, place of its group, which of `BUCKETS`: the last one comes first.
-    buckets: Vec<(String, usize, &'static str)>,
+    image: Arc<Image>,
+    /// Name, origin, which of `BUCKETS`: the last one comes first.
+    buckets: Vec<(String, Origin, &'static str)>,
     open: Option<Open>,
+}
+
+/// Where a bucket's entries come from.
+#[derive(Clone, Copy, Debug)]
+enum Origin {
+    /// An index into `Contents::groups`.
+    View(usize),
+    Export(GroupId),
+    Manifest,
 }
 
 #[derive(Debug)]
 enum Open {
     Rows(btree_map::IntoIter<Vec<u8>, Vec<u8>>),
     History(HistoryRead),
+    Copy(bbolt::Cursor),
+}
+
+impl Open {
+    fn new(image: &Image, origin: Origin, bucket: &str) -> Result<Open, StorageError> {
+        let contents = &image.contents;
+        let rows = match (origin, bucket) {
+            (Origin::View(at), "key") => {
+                return Ok(Open::History(contents.groups[at].1.read_history()?));
+            }
+            (Origin::View(at), _) => contents.rows(at, bucket)?,
+            (Origin::Export(group), "meta") => {
+                contents.exported_meta(group, &image.exports[&group])?
+            }
+            (Origin::Export(group), _) => {
+                return Ok(Open::Copy(image.exports[&group].bucket(bucket.as_bytes())?));
+            }
+            (Origin::Manifest, _) => image.manifest.rows(),
+        };
+        Ok(Open::Rows(rows.into_iter()))
+    }
 }
 
 impl Entries {
-    pub fn new(contents: Arc<Contents>) -> Entries {
+    pub fn new(image: Arc<Image>) -> Entries {
+        let views = image.contents.groups.iter().enumerate();
+        let views = views.map(|(at, (group, _))| (*group, Origin::View(at)));
+        let exports = image.exports.keys().map(|group| (*group, Origin::Export(*group)));
         let mut buckets = Vec::new();
-        for (at, (group, _)) in contents.groups.iter().enumerate() {
-            buckets.extend(BUCKETS.map(|bucket| (bucket_of(*group, bucket), at, bucket)));
+        for (group, origin) in views.chain(exports) {
+            buckets.extend(BUCKETS.map(|bucket| (bucket_of(group, bucket), origin, bucket)));
+        }
+        if !image.manifest.is_empty() {
+            buckets.push((manifest::BUCKET.into(), Origin::Manifest, manifest::BUCKET));
         }
         buckets.sort_by(|a, b| b.0.cmp(&a.0));
-        Entries { contents, buckets, open: None }
+        Entries { image, buckets, open: None }
     }
 
     /// Replaces `key` by the next entry's.
     pub fn next(&mut self, key: &mut Vec<u8>) -> Result<Next, StorageError> {
-        let Some((_, at, bucket)) = self.buckets.last() else { return Ok(Next::End) };
+        let Some((_, origin, bucket)) = self.buckets.last() else { return Ok(Next::End) };
         let open = match &mut self.open {
             Some(open) => open,
-            None if *bucket == "key" => {
-                let view = &self.contents.groups[*at].1;
-                self.open.insert(Open::History(view.read_history()?))
-            }
-            None => self.open.insert(Open::Rows(self.contents.rows(*at, bucket)?.into_iter())),
+            None => self.open.insert(Open::new(&self.image, *origin, bucket)?),
         };
         let value = match open {
             Open::History(history) => history.next(key)?.map(Value::Version),
             Open::Rows(rows) => rows.next().map(|(row_key, value)| {
                 *key = row_key;
+                Value::Row(value.into())
+            }),
+            Open::Copy(cursor) => cursor.next_entry()?.map(|(row_key, value)| {
+                key.clear();
+                key.extend_from_slice(&row_key);
                 Value::Row(value)
             }),
         };
@@ -199,6 +256,20 @@ impl Contents {
         }
     }
 
+    /// The default keyspace and the membership of a running member, without the named keyspaces.
+    pub fn of_default(node: &NodeHandle) -> Contents {
+        assert!(node.is_default(), "the handle is a named keyspace's");
+        let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
+        Contents {
+            groups: vec![(GroupId::ROOT, node.view())],
+            listed: BTreeMap::new(),
+            members: root.members.values().cloned().collect(),
+            removed: root.removed.iter().copied().collect(),
+            applied: LogIndex(applied),
+            term: Term(term),
+        }
+    }
+
     /// Of a member that runs: of the keyspace that the handle is for, as if it were a cluster of its own;
     /// of the default one with all others, save those that are being loaded or live on other members. Refused
     /// while this member lags behind the end of a load, or has one of them folded.
@@ -233,10 +304,8 @@ impl Contents {
 
     /// Of a store whose member is not there.
     pub fn of_store(store: &StoreSource) -> Result<Contents, StorageError> {
-        let groups = store.keyspaces()?;
-        let groups = groups.iter().map(|keyspace| (keyspace.group(), keyspace.view())).collect();
         Ok(Contents {
-            groups,
+            groups: store.views().collect(),
             listed: BTreeMap::new(),
             members: Vec::new(),
             removed: Vec::new(),

@@ -11,7 +11,9 @@ use crate::codec::keyspace::decode_keyspace;
 use crate::codec::reader::Reader;
 use crate::io::{Disk, File, OpenMode};
 use crate::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
-use crate::node::restore::{RestoreError, RestoreSource, StoreSource};
+use crate::node::restore::{
+    MissingKeyspace, RestoreError, RestoreSource, StoreSource, Timestamp, WalSource,
+};
 use crate::types::load::Version;
 use crate::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError};
 use bytes::Bytes;
@@ -30,7 +32,7 @@ const READ_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub struct Snapshot {
     pub(super) reader: bbolt::Reader,
-    file: Arc<dyn File>,
+    pub(super) file: Arc<dyn File>,
     sum: Sum,
 }
 
@@ -51,14 +53,36 @@ pub enum Source {
     Store(StoreSource),
 }
 
-/// Opens whatever the file is.
+/// Opens whatever the file is. A store file yields its last checkpoint; see `open_with`.
 pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<Source, RestoreError> {
+    open_with(disk, path, &WalSource::Ignore)
+}
+
+/// Opens whatever the file is, and replays a WAL onto a store file. No file is changed.
+pub fn open_with(
+    disk: &Arc<dyn Disk>,
+    path: &Path,
+    wal: &WalSource,
+) -> Result<Source, RestoreError> {
     let file = disk.open(path, OpenMode::Read)?;
     let mut head = [0; 64];
     file.read_at(&mut head, 0)?;
     if btree::format_of(&head).is_some() {
-        return StoreSource::open(disk, path).map(Source::Store);
+        return StoreSource::open_with(disk, path, wal).map(Source::Store);
     }
+    if let WalSource::At(wal) = wal {
+        return Err(RestoreError::NoSource(format!(
+            "{} is not a Quorate store file, so the WAL in {} cannot belong to it",
+            path.display(),
+            wal.display()
+        )));
+    }
+    open_snapshot(file).map(Source::Snapshot)
+}
+
+/// Opens a file that must be a snapshot.
+pub(super) fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreError> {
+    let path = &file.path().to_path_buf();
     let len = file.len()?;
     let has_sum = len % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64;
     let bytes = if has_sum { len - SHA256_OUTPUT_LEN as u64 } else { len };
@@ -71,7 +95,7 @@ pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<Source, RestoreError> {
     if !snapshot.reader.buckets().map_err(damaged)?.iter().any(|name| name == "key") {
         return Err(RestoreError::NoSnapshot { path: path.into() });
     }
-    Ok(Source::Snapshot(snapshot))
+    Ok(snapshot)
 }
 
 pub(super) fn damaged(error: StorageError) -> RestoreError {
@@ -86,6 +110,13 @@ pub(super) fn damaged(error: StorageError) -> RestoreError {
 }
 
 impl Source {
+    fn inner(&self) -> &dyn RestoreSource {
+        match self {
+            Source::Snapshot(snapshot) => snapshot,
+            Source::Store(store) => store,
+        }
+    }
+
     /// The file's sum. A store has sums in all its pages, which `open` has compared.
     pub fn sum(&self) -> Option<Sum> {
         match self {
@@ -116,10 +147,23 @@ impl RestoreSource for Source {
     }
 
     fn listed(&self) -> Result<BTreeMap<GroupId, KeyspaceInfo>, RestoreError> {
-        match self {
-            Source::Snapshot(snapshot) => snapshot.listed(),
-            Source::Store(source) => source.listed(),
-        }
+        self.inner().listed()
+    }
+
+    fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
+        self.inner().replicas()
+    }
+
+    fn missing(&self) -> Result<Vec<MissingKeyspace>, RestoreError> {
+        self.inner().missing()
+    }
+
+    fn timestamp(&self) -> Option<Timestamp> {
+        self.inner().timestamp()
+    }
+
+    fn warnings(&self) -> Result<Vec<String>, RestoreError> {
+        self.inner().warnings()
     }
 }
 
@@ -155,6 +199,10 @@ impl Sum {
 }
 
 impl Snapshot {
+    pub fn sum(&self) -> &Sum {
+        &self.sum
+    }
+
     /// An error of this file.
     pub(super) fn wrong(&self, bucket: &str, expected: &str) -> RestoreError {
         RestoreError::SourceDamaged {
@@ -174,7 +222,7 @@ impl Snapshot {
     }
 
     /// Every group that has a history here, ascending.
-    fn groups(&self) -> Result<Vec<GroupId>, RestoreError> {
+    pub(super) fn groups(&self) -> Result<Vec<GroupId>, RestoreError> {
         let mut groups = vec![GroupId::ROOT];
         for name in self.reader.buckets().map_err(damaged)? {
             let number = name.strip_prefix(b"group-").and_then(|name| name.strip_suffix(b"/key"));
@@ -328,6 +376,22 @@ impl RestoreSource for Snapshot {
             }
         }
         Ok(listed)
+    }
+
+    fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
+        Ok(self.manifest()?.replicas())
+    }
+
+    fn missing(&self) -> Result<Vec<MissingKeyspace>, RestoreError> {
+        Ok(self.manifest()?.missing())
+    }
+
+    fn timestamp(&self) -> Option<Timestamp> {
+        super::manifest::timestamp_of(&*self.file)
+    }
+
+    fn warnings(&self) -> Result<Vec<String>, RestoreError> {
+        Ok(self.manifest()?.warnings())
     }
 }
 

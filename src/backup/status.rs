@@ -1,6 +1,7 @@
 //! What `snapshot status` says of a backup.
 
 use super::contents::{Contents, Entries, Next};
+use super::image::Image;
 use super::reader::Snapshot;
 use super::rows;
 use crate::bbolt;
@@ -47,9 +48,8 @@ impl Status {
 
     /// Of the snapshot that would be made of a state.
     pub fn of_contents(contents: Contents) -> Result<Status, StorageError> {
-        let contents = Arc::new(contents);
         let mut status = Status::default();
-        let mut entries = Entries::new(contents);
+        let mut entries = Entries::new(Arc::new(Image::from(contents)));
         let mut writer = bbolt::Writer::measure();
         let (mut key, mut row) = (Vec::new(), Vec::new());
         while let Some(name) = entries.name().map(str::to_owned) {

@@ -1,6 +1,8 @@
 //! A snapshot's bytes, made from a pinned view as somebody takes them.
 
 use super::contents::{Contents, Entries, Next};
+use super::image::Image;
+use super::manifest;
 use crate::bbolt;
 use crate::io::{Disk, OpenMode};
 use crate::types::StorageError;
@@ -48,7 +50,9 @@ impl PieceSum {
 /// piece in memory.
 #[derive(Debug)]
 pub struct SnapshotWriter {
-    contents: Arc<Contents>,
+    image: Arc<Image>,
+    /// The time to record in the first piece, until that is taken.
+    unix_ms: Option<u64>,
     entries: Entries,
     writer: bbolt::Writer,
     layout: Option<bbolt::Layout>,
@@ -58,10 +62,15 @@ pub struct SnapshotWriter {
 
 impl SnapshotWriter {
     pub fn new(contents: Contents) -> SnapshotWriter {
-        let contents = Arc::new(contents);
+        SnapshotWriter::of_image(Image::from(contents))
+    }
+
+    pub fn of_image(image: Image) -> SnapshotWriter {
+        let image = Arc::new(image);
         SnapshotWriter {
-            entries: Entries::new(contents.clone()),
-            contents,
+            entries: Entries::new(image.clone()),
+            unix_ms: image.unix_ms,
+            image,
             writer: bbolt::Writer::measure(),
             layout: None,
             key: Vec::new(),
@@ -81,7 +90,11 @@ impl SnapshotWriter {
                 return Ok(Progress::End);
             }
             if self.is_over || self.writer.ready_bytes() >= PIECE_BYTES {
-                return Ok(Progress::Piece(self.writer.take()));
+                let piece = self.writer.take();
+                return Ok(Progress::Piece(match self.unix_ms.take() {
+                    Some(unix_ms) => manifest::with_timestamp(&piece, unix_ms),
+                    None => piece,
+                }));
             }
             match self.entries.next(&mut self.key)? {
                 Next::Entry(value) => {
@@ -99,7 +112,7 @@ impl SnapshotWriter {
         if self.layout.is_none() {
             self.layout = Some(layout);
             self.writer = bbolt::Writer::write(layout);
-            self.entries = Entries::new(self.contents.clone());
+            self.entries = Entries::new(self.image.clone());
         } else {
             self.is_over = true;
         }

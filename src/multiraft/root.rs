@@ -57,6 +57,15 @@ impl RootState {
         self.members.values().filter(|member| !member.is_learner)
     }
 
+    /// For messages: the names of these members, or their IDs where no name is known.
+    pub fn names_of(&self, ids: &BTreeSet<NodeId>) -> String {
+        let name = |id: &NodeId| match self.members.get(id) {
+            Some(member) if !member.name.is_empty() => member.name.clone(),
+            _ => id.to_string(),
+        };
+        ids.iter().map(name).collect::<Vec<_>>().join(", ")
+    }
+
     /// Members that are about to be removed.
     pub fn departing(&self) -> BTreeSet<NodeId> {
         self.departing.as_ref().map(|(_, change)| change.removes()).unwrap_or_default()

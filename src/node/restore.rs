@@ -6,6 +6,9 @@
 //! begins anew at the birth point of every group. Each member of the new cluster is restored from
 //! the same state with the same list of members: its state is then what all their logs begin with.
 //!
+//! A placed keyspace keeps its replica count. It is restored onto every member, so that all restored
+//! stores are equal, and the running cluster then removes the surplus replicas.
+//!
 //! Members of the old cluster cannot join by mistake: ids follow from the URLs and the token, and
 //! a handshake names the cluster (`transport::handshake`).
 //!
@@ -31,15 +34,16 @@
 //!
 //! Further sources (`backup` has snapshots) implement `RestoreSource`.
 
-use super::boot::{clear_log, found_logs, found_store, restoring_path};
+mod store;
+
+pub use store::{StoreSource, WalSource};
+
+use super::boot::{found_logs, found_store, restoring_path};
 use super::membership::cluster_id;
-use crate::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
-use crate::io::{Disk, DiskLock};
-use crate::multiraft::RootState;
-use crate::multiraft::meta::GroupMeta;
-use crate::multiraft::root::ROOT_TREE;
+use crate::btree::{Store, StoreIdentity, StoreOptions};
+use crate::io::{Disk, OverlayDisk};
 use crate::multiraft::turn::{BOOT_INDEX, BOOT_TERM};
-use crate::mvcc::{Keyspace, TREE_KINDS};
+use crate::mvcc::Keyspace;
 use crate::types::{
     ClusterId, GroupId, Incarnation, KeyspaceInfo, Member as MemberRow, NodeId, StorageError,
 };
@@ -126,6 +130,43 @@ pub enum RestoreError {
          member"
     )]
     SourceDamaged { file: String, offset: u64, what: String },
+    /// The source lacks keyspaces of its cluster, and the caller has not accepted that.
+    #[error(
+        "the backup is incomplete: it lacks {}; use a complete one, or pass --allow-incomplete to \
+         restore the other keyspaces",
+        MissingKeyspace::list(missing)
+    )]
+    Incomplete { missing: Vec<MissingKeyspace> },
+    /// The WAL that was found or named cannot be replayed onto the store file.
+    #[error(
+        "cannot use the WAL in {wal}: {why}; copy the files again, or pass --ignore-wal to use the \
+         store file's last checkpoint alone"
+    )]
+    WalUnusable { wal: PathBuf, why: String },
+}
+
+/// A keyspace that the cluster had and a source does not hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingKeyspace {
+    pub name: String,
+    pub reason: String,
+}
+
+impl MissingKeyspace {
+    /// For messages: `keyspace "a" (reason), keyspace "b" (reason)`.
+    pub fn list(missing: &[MissingKeyspace]) -> String {
+        let one = |it: &MissingKeyspace| format!("keyspace {:?} ({})", it.name, it.reason);
+        missing.iter().map(one).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The time of a source's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timestamp {
+    pub unix_ms: u64,
+    /// Whether the source itself records it. Otherwise it is a file's modification time, which is
+    /// later than the state if the file was copied since.
+    pub is_recorded: bool,
 }
 
 /// A state to restore from.
@@ -138,87 +179,31 @@ pub trait RestoreSource {
         Ok(BTreeMap::new())
     }
 
+    /// The replica count of each placed keyspace, from 1 to `COPIES_MAX`. The others are on every member.
+    fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
+        Ok(BTreeMap::new())
+    }
+
+    /// The keyspaces that the cluster had and `fill` does not deliver. `restore` does not look at
+    /// them; `backup::restore_source` refuses a source that lacks any.
+    fn missing(&self) -> Result<Vec<MissingKeyspace>, RestoreError> {
+        Ok(Vec::new())
+    }
+
+    /// The time of the state, if it is known.
+    fn timestamp(&self) -> Option<Timestamp> {
+        None
+    }
+
+    /// What the operator should know about the state, one sentence each.
+    fn warnings(&self) -> Result<Vec<String>, RestoreError> {
+        Ok(Vec::new())
+    }
+
     /// Whether what was filled in is sound. Asked last, so that a source may look at it meanwhile; without
     /// this word nothing counts as restored.
     fn confirm(&mut self) -> Result<(), RestoreError> {
         Ok(())
-    }
-}
-
-/// The store of a member that does not run, in its place or copied: `member/snap/db`. Its state
-/// is that of its newest checkpoint; what only the log has is not in it (`survivor` has both).
-#[derive(Debug)]
-pub struct StoreSource {
-    store: Store,
-    /// Keeps the member whose store this is from starting.
-    _lock: Option<Box<dyn DiskLock>>,
-}
-
-impl StoreSource {
-    /// Reads every page before anything is handed out.
-    pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<StoreSource, RestoreError> {
-        let lock = match path.parent().and_then(Path::parent).map(|member| member.join("lock")) {
-            Some(lock) if disk.exists(&lock)? => match disk.lock(&lock) {
-                Err(StorageError::Locked { .. }) => {
-                    return Err(RestoreError::SourceInUse { path: path.to_path_buf() });
-                }
-                taken => Some(taken?),
-            },
-            _ => None,
-        };
-        let damaged = |offset, what| RestoreError::SourceDamaged {
-            file: path.display().to_string(),
-            offset,
-            what,
-        };
-        let unsound = |error| match error {
-            StorageError::Corrupt { offset, expected, found, .. } => {
-                damaged(offset, format!("expected {expected}, found {found}"))
-            }
-            error => RestoreError::Storage(error),
-        };
-        let options = StoreOptions::default();
-        let store = Store::open_to_read(disk.clone(), path, options).map_err(unsound)?;
-        let report = store.verify()?;
-        if let Some(problem) = report.problems.first() {
-            return Err(damaged(problem.offset, problem.what.clone()));
-        }
-        if !store.group_metas().contains_key(&GroupId::ROOT) {
-            return Err(damaged(
-                0,
-                "expected group 1, found a store that was never founded".into(),
-            ));
-        }
-        Ok(StoreSource { store, _lock: lock })
-    }
-
-    /// Every group as the store's newest checkpoint has it.
-    pub fn keyspaces(&self) -> Result<Vec<Keyspace>, StorageError> {
-        self.groups().map(|group| Keyspace::open(group, &self.store)).collect()
-    }
-
-    /// Without those that were still on their way to its member.
-    fn groups(&self) -> impl Iterator<Item = GroupId> {
-        let empty = GroupMeta::default().encode();
-        let metas = self.store.group_metas().into_iter();
-        metas.filter(move |(group, meta)| *group == GroupId::ROOT || *meta != empty).map(|it| it.0)
-    }
-}
-
-impl RestoreSource for StoreSource {
-    fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
-        let mut keyspaces = Vec::new();
-        for group in self.groups() {
-            let copy = |kind| Ok((kind, store.copy(&self.store.tree(group, kind))?));
-            let trees = TREE_KINDS.into_iter().map(copy).collect::<Result<_, StorageError>>()?;
-            keyspaces.push(Keyspace::from_trees(group, trees)?);
-        }
-        Ok(keyspaces)
-    }
-
-    fn listed(&self) -> Result<BTreeMap<GroupId, KeyspaceInfo>, RestoreError> {
-        let root = RootState::load(&self.store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
-        Ok(root.catalogue.listed())
     }
 }
 
@@ -249,7 +234,8 @@ pub fn restore(
     if disk.exists(&store_path)? {
         return Err(RestoreError::Exists { path: member_dir });
     }
-    if Wal::exists(disk.as_ref(), &wal_path)? && !begun {
+    let has_segments = wal_files(disk, &wal_path)?.iter().any(|name| name.ends_with(".wal"));
+    if has_segments && !(begun && is_wal_of(disk, &wal_path, &unfinished)) {
         return Err(RestoreError::Exists { path: wal_path });
     }
     if begun {
@@ -268,13 +254,37 @@ pub fn restore(
     Ok(Restored { cluster: config.cluster, revisions })
 }
 
+/// The names of the segments and spare segments in `dir`, which may hold other files as well.
+fn wal_files(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Vec<String>, StorageError> {
+    let mut names = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
+    let is_spare = |name: &str| name.starts_with("spare-") && name.ends_with(".tmp");
+    names.retain(|name| name.ends_with(".wal") || is_spare(name) || name == "preparing.tmp");
+    Ok(names)
+}
+
+/// Whether the interrupted restore that left the store `unfinished` also created this WAL. A second
+/// attempt may name another `--wal-dir`, such as that of a live member.
+fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
+    let overlay = Arc::new(OverlayDisk::new(disk.clone()));
+    let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());
+    let (Ok(store), Ok((wal, _))) = (store, Wal::open(overlay, wal_path, WalOptions::default()))
+    else {
+        return false;
+    };
+    let StoreIdentity { cluster, node, incarnation } = store.identity();
+    *wal.identity() == WalIdentity { cluster, node, incarnation }
+}
+
 /// Removes what an earlier attempt has left. Its mark goes last.
 fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(), StorageError> {
     if !disk.exists(unfinished)? {
         return Ok(());
     }
     if disk.exists(wal_path)? {
-        clear_log(disk, wal_path)?;
+        for name in wal_files(disk, wal_path)? {
+            disk.unlink(&wal_path.join(name))?;
+        }
+        disk.sync_dir(wal_path)?;
     }
     disk.unlink(unfinished)?;
     disk.sync_dir(unfinished.parent().expect("the store is in a directory"))
@@ -299,8 +309,8 @@ fn build(
             keyspace.skip_revisions(config.skip_revisions)?;
         }
     }
-    let listed = source.listed()?;
-    found_store(&store, &mut keyspaces, birth, config.members.clone(), &listed, &BTreeMap::new())?;
+    let (listed, replicas) = (source.listed()?, source.replicas()?);
+    found_store(&store, &mut keyspaces, birth, config.members.clone(), &listed, &replicas)?;
     let revisions: Vec<_> = keyspaces.iter().map(|it| (it.group(), it.revision())).collect();
     drop((keyspaces, store));
     let identity = WalIdentity { cluster, node, incarnation };

@@ -18,7 +18,7 @@
 //!
 //! It knows nothing of what is read, or how answers are written.
 
-use crate::io::{Mono, biased_select, until, yield_now};
+use crate::io::{Disk, Mono, biased_select, until, yield_now};
 use crate::node::handle::NodeHandle;
 use crate::node::shared::{Shared, lock};
 use crate::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
@@ -255,6 +255,11 @@ impl NodeHandle {
         let _waiting = share.to_read.try_acquire().map_err(|_| refused())?;
         let (clock, permit) = (&self.shared.io.clock, share.reading.clone().acquire_owned());
         until(&**clock, clock.now() + PLACE_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
+    }
+
+    /// The member's disk, for work that runs in `in_turns`.
+    pub fn disk(&self) -> Arc<dyn Disk> {
+        self.shared.io.disk.clone()
     }
 
     /// Does `work` in the lane, a turn at a time, until it gives something: from now on, whether or not

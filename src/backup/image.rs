@@ -1,0 +1,158 @@
+//! Everything that goes into one snapshot file, gathered from several places: local replicas, the
+//! exports of other members, or the data directories of stopped members.
+
+use super::contents::Contents;
+use super::manifest::{Coverage, Entry, Manifest};
+use super::reader::open_snapshot;
+use crate::bbolt;
+use crate::io::File;
+use crate::multiraft::catalogue::Listed;
+use crate::mvcc::KeyspaceView;
+use crate::node::restore::{MissingKeyspace, RestoreError, RestoreSource, StoreSource};
+use crate::types::keyspace::DEFAULT_KEYSPACE;
+use crate::types::{GroupId, KeyspaceInfo};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The input of `SnapshotWriter::of_image`. Each keyspace is of one moment of its own.
+#[derive(Debug)]
+pub struct Image {
+    pub(super) contents: Contents,
+    /// Keyspaces that are copied from an export, in which each is the default keyspace.
+    pub(super) exports: BTreeMap<GroupId, bbolt::Reader>,
+    pub(super) manifest: Manifest,
+    pub(super) unix_ms: Option<u64>,
+}
+
+impl From<Contents> for Image {
+    fn from(contents: Contents) -> Image {
+        Image { contents, exports: BTreeMap::new(), manifest: Manifest::default(), unix_ms: None }
+    }
+}
+
+impl Image {
+    fn record(&mut self, group: GroupId, listed: &Listed, coverage: Coverage) {
+        let replicas = listed.placement.as_ref().map(|placement| placement.copies);
+        if group == GroupId::ROOT || replicas.is_some() || coverage != Coverage::Complete {
+            let info = listed.keyspace.clone();
+            self.manifest.0.insert(group, Entry { info, replicas, coverage });
+        }
+    }
+
+    /// Records the time at which the state was current. Exports go without, so that the same state
+    /// gives the same file and an interrupted `keyspace clone` can resume.
+    pub fn set_time(&mut self, unix_ms: u64) {
+        self.unix_ms = Some(unix_ms);
+    }
+
+    /// Records the settings of the keyspace that this image is an export of.
+    pub fn describe_export(&mut self, listed: &Listed) {
+        self.record(GroupId::ROOT, listed, Coverage::Complete);
+    }
+
+    /// Records that no quorum confirmed the default keyspace's state.
+    pub fn mark_default_unconfirmed(&mut self) {
+        let keyspace = KeyspaceInfo { name: DEFAULT_KEYSPACE.into(), ..KeyspaceInfo::default() };
+        let listed = Listed { keyspace, ..Listed::default() };
+        self.record(GroupId::ROOT, &listed, Coverage::Unconfirmed);
+    }
+
+    /// Adds a named keyspace from a local replica, which a quorum may have confirmed as current.
+    pub fn add_view(
+        &mut self,
+        group: GroupId,
+        listed: &Listed,
+        view: KeyspaceView,
+        confirmed: bool,
+    ) {
+        let groups = &mut self.contents.groups;
+        groups.insert(groups.partition_point(|(other, _)| *other < group), (group, view));
+        self.contents.listed.insert(group, listed.keyspace.clone());
+        let coverage = if confirmed { Coverage::Complete } else { Coverage::Unconfirmed };
+        self.record(group, listed, coverage);
+    }
+
+    /// Adds a named keyspace from its export, whose checksum the caller has verified.
+    pub fn add_export(
+        &mut self,
+        group: GroupId,
+        listed: &Listed,
+        export: Arc<dyn File>,
+    ) -> Result<(), RestoreError> {
+        self.exports.insert(group, open_snapshot(export)?.reader);
+        self.contents.listed.insert(group, listed.keyspace.clone());
+        self.record(group, listed, Coverage::Complete);
+        Ok(())
+    }
+
+    /// Records that the file lacks a keyspace.
+    pub fn add_missing(&mut self, group: GroupId, listed: &Listed, reason: String) {
+        self.record(group, listed, Coverage::Missing(reason));
+    }
+
+    pub fn missing(&self) -> Vec<MissingKeyspace> {
+        self.manifest.missing()
+    }
+
+    /// One keyspace of a store file, as an export. `None` unless the store has all of it.
+    pub fn export_from_store(store: &StoreSource, group: GroupId) -> Option<Image> {
+        let mut contents = Contents::of_store(store).ok()?;
+        contents.groups = vec![(GroupId::ROOT, store.view(group)?)];
+        let mut image = Image::from(contents);
+        if let Some(listed) = store.applier().root().catalogue.groups.get(&group) {
+            image.describe_export(listed);
+        }
+        Some(image)
+    }
+
+    /// The newest state of each keyspace among the stores of one cluster's members, and for each keyspace
+    /// the index of the store that it was taken from. The store with the newest default keyspace decides
+    /// which keyspaces exist, and their settings.
+    pub fn newest_of(
+        stores: &[StoreSource],
+    ) -> Result<(Image, BTreeMap<GroupId, usize>), RestoreError> {
+        let newest = |group, is_eligible: &dyn Fn(&StoreSource) -> bool| {
+            // Reversed, so that the first of equals wins.
+            let eligible = stores.iter().enumerate().rev().filter(|(_, store)| is_eligible(store));
+            eligible.max_by_key(|(_, store)| store.log_position(group))
+        };
+        let Some((first, base)) = newest(GroupId::ROOT, &|_| true) else {
+            return Err(RestoreError::NoSource("no data directory is given".into()));
+        };
+        base.check_initialized()?;
+        let cluster = |store: &StoreSource| store.applier().store().identity().cluster;
+        if let Some(other) = stores.iter().find(|store| cluster(store) != cluster(base)) {
+            return Err(RestoreError::NoSource(format!(
+                "{} belongs to cluster {} and {} to cluster {}: give directories of one cluster",
+                base.applier().store().path().display(),
+                cluster(base),
+                other.applier().store().path().display(),
+                cluster(other)
+            )));
+        }
+        let mut contents = Contents::of_applier(base.applier());
+        contents.groups.truncate(1);
+        contents.listed.clear();
+        let mut image = Image::from(contents);
+        let mut origins = BTreeMap::from([(GroupId::ROOT, first)]);
+        for (&group, listed) in &base.applier().root().catalogue.groups {
+            // An uncommitted entry of a deposed leader may have given the ID to another keyspace.
+            let has_it = |store: &StoreSource| {
+                let root = store.applier().root();
+                let name = root.catalogue.groups.get(&group).map(|it| &it.keyspace.name);
+                name == Some(&listed.keyspace.name) && store.view(group).is_some()
+            };
+            match newest(group, &has_it).and_then(|(at, store)| Some((at, store.view(group)?))) {
+                Some((at, view)) => {
+                    image.add_view(group, listed, view, true);
+                    origins.insert(group, at);
+                }
+                None => image.add_missing(group, listed, base.why_missing(listed)),
+            }
+        }
+        // The file is as old as its oldest part.
+        let times = origins.values().map(|at| stores[*at].timestamp().map(|time| time.unix_ms));
+        image.unix_ms = times.min().flatten();
+        Ok((image, origins))
+    }
+}

@@ -1,0 +1,68 @@
+//! The keyspaces in a backup, with their revisions and settings.
+
+use super::contents::bucket_of;
+use super::reader::{Snapshot, Source, damaged};
+use super::rows;
+use crate::multiraft::catalogue::unnamed;
+use crate::node::restore::{RestoreError, RestoreSource};
+use crate::types::keyspace::DEFAULT_KEYSPACE;
+use crate::types::{GroupId, KeyspaceInfo};
+
+/// One keyspace of a backup or of a restored directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyspaceSummary {
+    pub group: GroupId,
+    /// Name, quota, limits and phase.
+    pub info: KeyspaceInfo,
+    pub revision: i64,
+    /// `None` for a keyspace that is on every member.
+    pub replicas: Option<u64>,
+}
+
+/// Adds the source's names and settings to each group's revision.
+pub(super) fn summarize(
+    source: &dyn RestoreSource,
+    revisions: impl IntoIterator<Item = (GroupId, i64)>,
+) -> Result<Vec<KeyspaceSummary>, RestoreError> {
+    let (mut listed, replicas) = (source.listed()?, source.replicas()?);
+    let default = KeyspaceInfo { name: DEFAULT_KEYSPACE.into(), ..KeyspaceInfo::default() };
+    listed.insert(GroupId::ROOT, default);
+    let summary = |(group, revision)| KeyspaceSummary {
+        group,
+        info: listed.remove(&group).unwrap_or_else(|| unnamed(group)),
+        revision,
+        replicas: replicas.get(&group).copied(),
+    };
+    Ok(revisions.into_iter().map(summary).collect())
+}
+
+impl Snapshot {
+    /// The keyspaces that the file holds, the default one first. An export has a single one: its group is
+    /// the default keyspace's, and its name and settings are those of the exported keyspace.
+    pub fn keyspaces(&self) -> Result<Vec<KeyspaceSummary>, RestoreError> {
+        let mut revisions = Vec::new();
+        for group in self.groups()? {
+            let last = self.reader.last(bucket_of(group, "key").as_bytes()).map_err(damaged)?;
+            let revision = last.and_then(|(key, _)| rows::to_revision(&key));
+            revisions.push((group, revision.map_or(1, |(main, ..)| main)));
+        }
+        let mut keyspaces = summarize(self, revisions)?;
+        if let Some(exported) = self.manifest()?.0.remove(&GroupId::ROOT) {
+            (keyspaces[0].info, keyspaces[0].replicas) = (exported.info, exported.replicas);
+        }
+        Ok(keyspaces)
+    }
+}
+
+impl Source {
+    /// The keyspaces that the file holds, the default one first.
+    pub fn keyspaces(&self) -> Result<Vec<KeyspaceSummary>, RestoreError> {
+        match self {
+            Source::Snapshot(snapshot) => snapshot.keyspaces(),
+            Source::Store(store) => {
+                summarize(store, store.views().map(|(group, view)| (group, view.revision())))
+            }
+        }
+    }
+}
