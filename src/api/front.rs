@@ -377,6 +377,10 @@ impl Services {
             return Status::from(error).into_http();
         }
         let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
+        if method == "Snapshot" {
+            // It fetches the keyspaces that live on other members.
+            request.extensions_mut().insert(self.setup.relay.clone());
+        }
         let call = Incoming { request, message_bytes_max };
         match rpc.service() {
             "etcdserverpb.KV" => pb::kv_server::serve(&self.kv, method, call).await,

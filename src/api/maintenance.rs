@@ -136,8 +136,14 @@ impl Maintenance for MaintenanceService {
 
     async fn snapshot(
         &self,
-        _: Request<pb::SnapshotRequest>,
+        request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
+        if self.node.is_default() {
+            // The front supplies its thread's relay.
+            let relay = request.extensions().get().cloned().unwrap_or_default();
+            let user = caller_of(&request).map(|caller| caller.user);
+            return snapshot::of_cluster(&self.node, relay, user).await;
+        }
         snapshot::stream(&self.node, &self.node).await
     }
 

@@ -20,8 +20,10 @@ use tonic::codegen::http::{HeaderValue, Request, header};
 /// What our own tools name the keyspace in.
 pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
 
-/// Where a snapshot says how many keyspaces it lacks, because they live on other members.
+/// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
 pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
+/// The response header with the first names of those keyspaces, separated by commas.
+pub const MISSING_HEADER: &str = "quorate-keyspaces-missing";
 
 /// `KEYSPACE_HEADER` where JSON is asked for.
 const BY_GATEWAY: &str = "grpc-metadata-quorate-keyspace";

@@ -216,6 +216,11 @@ impl View {
         View(Arc::new(ViewInner { store, root, node: OnceLock::new(), pin, loose, buffer: None }))
     }
 
+    /// The file that the tree is in.
+    pub fn store_path(&self) -> &std::path::Path {
+        self.0.store.path()
+    }
+
     pub(super) fn pager(&self) -> &Pager {
         self.0.store.pager()
     }

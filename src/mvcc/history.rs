@@ -75,6 +75,11 @@ pub struct HistoryRead {
 }
 
 impl KeyspaceView {
+    /// The file that the history is read from.
+    pub fn store_path(&self) -> &std::path::Path {
+        self.reads().by_rev.store_path()
+    }
+
     /// Begins to read the history, versions included that a compaction has yet to remove.
     pub fn read_history(&self) -> Result<HistoryRead, StorageError> {
         let mut cursor = self.reads().by_rev.cursor_once();

@@ -1,9 +1,10 @@
 //! An RPC's answer: gRPC frames and trailers to JSON and an HTTP status.
 
 use super::super::front::CountedBody;
+use super::super::naming::{LEFT_OUT_HEADER, MISSING_HEADER};
 use super::super::unfold::unfold;
 use super::writer::Writer;
-use super::{Once, Pieces, json};
+use super::{METADATA_PREFIX, Once, Pieces, json};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
 use std::future::poll_fn;
@@ -64,6 +65,10 @@ pub async fn stream(
     response: Response<CountedBody>,
     kind: MessageDescriptor,
 ) -> Response<TonicBody> {
+    let metadata = [LEFT_OUT_HEADER, MISSING_HEADER].map(|name| {
+        let passed = HeaderName::try_from(format!("{METADATA_PREFIX}{name}")).ok()?;
+        Some((passed, response.headers().get(name)?.clone()))
+    });
     let mut messages = Messages::new(response);
     let first = match line(&mut messages, &kind).await {
         Ok(None) => return page(200, Bytes::new()),
@@ -82,7 +87,9 @@ pub async fn stream(
             Err(status) => Some((Ok(error_line(&status)), None)),
         }
     });
-    head(200, TonicBody::new(Pieces(lines)))
+    let mut response = head(200, TonicBody::new(Pieces(lines)));
+    response.headers_mut().extend(metadata.into_iter().flatten());
+    response
 }
 
 async fn line(messages: &mut Messages, kind: &MessageDescriptor) -> Result<Option<Bytes>, Status> {
@@ -114,7 +121,7 @@ fn head(status: u16, body: TonicBody) -> Response<TonicBody> {
     *response.status_mut() = status.try_into().expect("a status of the table");
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    // grpc-gateway hands the answer's metadata on; this is all there is.
+    // grpc-gateway hands the answer's metadata on.
     let name = HeaderName::from_static("grpc-metadata-content-type");
     headers.insert(name, HeaderValue::from_static("application/grpc"));
     response

@@ -1,0 +1,107 @@
+//! Fetches a keyspace from another member with `Keyspaces.Export`, through the peers' tunnel.
+//!
+//! The request carries the name of the user whom this member has authenticated, in the header by which
+//! the relay passes on a certificate's name, and the other member checks that user's rights again. The
+//! client's token is not passed on: it may expire while earlier keyspaces are fetched, and a member that
+//! has restarted does not know a simple token.
+
+use super::spool::Spool;
+use super::within;
+use crate::api::caller::CertificateName;
+use crate::api::proto::etcdserverpb::SnapshotResponse;
+use crate::api::proto::quorate::KeyspaceExportRequest;
+use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use crate::api::relay::{self, Relay};
+use crate::api::server::Via;
+use crate::backup::PieceSum;
+use crate::io::File;
+use crate::node::NodeHandle;
+use crate::types::NodeId;
+use crate::types::keyspace::DEFAULT_KEYSPACE;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Streaming};
+
+/// The other member reads the keyspace's whole history before its first message.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fetches the exports for one snapshot, one at a time.
+pub struct Fetcher {
+    node: NodeHandle,
+    relay: Arc<Relay>,
+    /// `None` while auth is disabled.
+    user: Option<String>,
+    spool: Arc<Mutex<Spool>>,
+}
+
+impl Fetcher {
+    pub fn new(node: &NodeHandle, relay: Arc<Relay>, user: Option<String>) -> Fetcher {
+        let view = node.view();
+        let dir = view.store_path().parent().expect("the store is in a directory");
+        let spool = Arc::new(Mutex::new(Spool::new(node.disk(), dir)));
+        Fetcher { node: node.clone(), relay, user, spool }
+    }
+
+    /// The keyspace's export, with its checksum verified. The member has `patience` to confirm with a
+    /// quorum that its replica is current.
+    pub async fn fetch(
+        &self,
+        name: &str,
+        member: NodeId,
+        patience: Duration,
+    ) -> Result<Arc<dyn File>, String> {
+        let mut headers = http::HeaderMap::new();
+        let via = Via { certificate: self.user.clone().map(CertificateName), ..Via::default() };
+        relay::tell_way(&mut headers, DEFAULT_KEYSPACE, &via);
+        let mut request = Request::new(KeyspaceExportRequest { name: name.into() });
+        *request.metadata_mut() = MetadataMap::from_headers(headers);
+        let mut client = KeyspacesClient::new(self.relay.to(&self.node, member));
+        let response = within(&self.node, patience, client.export(request)).await;
+        let response = response.ok_or("no answer in time")?;
+        let mut stream = response.map_err(|status| status.message().to_string())?.into_inner();
+
+        let mut message = self.receive(&mut stream, FIRST_MESSAGE_TIMEOUT).await?;
+        let len = message.remaining_bytes.saturating_add(message.blob.len() as u64);
+        let mut section = self.with_spool(move |spool| spool.reserve(len)).await?;
+        let mut sum = PieceSum::default();
+        while section.remaining() > 0 {
+            let blob = message.blob;
+            sum.add(&blob);
+            section = self.with_spool(move |_| section.append(&blob).map(|()| section)).await?;
+            message = self.receive(&mut stream, MESSAGE_TIMEOUT).await?;
+        }
+        if message.blob != sum.finish() {
+            return Err("the export failed its checksum".into());
+        }
+        // Read to its end, so that the other member does not count the call as cancelled.
+        let _ = within(&self.node, MESSAGE_TIMEOUT, stream.message()).await;
+        self.with_spool(move |spool| Ok(spool.keep(section))).await
+    }
+
+    async fn receive(
+        &self,
+        stream: &mut Streaming<SnapshotResponse>,
+        timeout: Duration,
+    ) -> Result<SnapshotResponse, String> {
+        match within(&self.node, timeout, stream.message()).await {
+            Some(Ok(Some(message))) => Ok(message),
+            Some(Ok(None)) => Err("the export ended early".into()),
+            Some(Err(status)) => Err(format!("the export failed: {}", status.message())),
+            None => Err("the export stalled".into()),
+        }
+    }
+
+    /// Runs disk work away from the threads that serve clients.
+    async fn with_spool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Spool) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let (spool, mut work) = (self.spool.clone(), Some(work));
+        let done = self.node.in_turns(move || {
+            Some(work.take()?(&mut spool.lock().unwrap_or_else(PoisonError::into_inner)))
+        });
+        done.await.map_err(|_| "this member is stopping")?
+    }
+}
