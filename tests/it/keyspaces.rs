@@ -552,7 +552,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     assert!(json("/v3/keyspace/load", &second).contains("not the next piece"));
     ctl(member, &["--keyspace=half", "get", "k"]).fails("is being restored");
     ctl(member, &["keyspace", "resume", "half"]).fails("is being restored");
-    ok(member, &["snapshot", "save", &file]);
+    ctl(member, &["snapshot", "save", &file]).fails("\"half\" (it was only partly loaded)");
     ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
     let delete = |id: u64| {
         let told =

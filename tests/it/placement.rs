@@ -165,10 +165,6 @@ fn a_member_answers_for_what_it_does_not_have() {
     ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
     assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
 
-    let dir = crate::harness::TempDir::new("partial");
-    let saved = ctl(here, &["snapshot", "save", &dir.path().join("db").to_string_lossy()]);
-    assert!(saved.stderr.contains("2 keyspaces live on other members"), "{saved:?}");
-
     // What members tell each other of a client, no client can say.
     ok(here, &["--keyspace=t", "user", "add", "root:secret"]);
     ok(here, &["--keyspace=t", "auth", "enable"]);

@@ -1,4 +1,4 @@
-//! `snapshot save`: a member's state into a file, whole or not at all.
+//! `snapshot save`: the cluster's state into a file. A file that lacks keyspaces is kept, and is an error.
 
 use super::connect::Asker;
 use super::{Ctl, Done, Failure, INTERRUPTED, text};
@@ -10,13 +10,16 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::KeyspaceExportRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::backup::{self, MissingKeyspace};
 use quorate::io::{Disk, OpenMode, OsDisk};
+use quorate::node::RestoreSource as _;
 use ring::digest::{Context, SHA256};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 #[derive(Subcommand)]
 pub enum Snapshot {
-    /// Write a member's state to a file
+    /// Write a snapshot of all keyspaces to a file; with --keyspace, of that one
     Save {
         #[arg(value_name = "FILE")]
         args: Vec<PathBuf>,
@@ -42,7 +45,7 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Don
     let endpoints = ctl.connection.all().await?;
     let endpoint = endpoints.first().ok_or_else(|| Failure::usage("no endpoint is given"))?;
     let member = ctl.connection.stream_channel(endpoint).await?;
-    let done = fetch(member, keyspace, partial).await.and_then(|fetched| {
+    let done = download(member, keyspace, partial).await.and_then(|fetched| {
         let name = || {
             OsDisk.rename(partial, &file)?;
             OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/")))
@@ -52,12 +55,44 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Don
     if done.is_err() {
         let _ = OsDisk.unlink(partial);
     }
-    let version = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
+    let Downloaded { version, left_out } = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
+    check_complete(&file, left_out)?;
     say!("Snapshot saved at {}", named.display());
     if !version.is_empty() {
         say!("Server version {version}");
     }
     Ok(())
+}
+
+/// Fails if the saved file lacks keyspaces, of which the member has announced `left_out`.
+fn check_complete(file: &Path, left_out: u64) -> Done {
+    let saved = backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)?;
+    saved.warnings()?.iter().for_each(|warning| eprintln!("Warning: {warning}"));
+    let (missing, file) = (saved.missing()?, file.display());
+    if !missing.is_empty() {
+        return Err(format!(
+            "{file} was saved, but it is incomplete: it lacks {}. Take another snapshot when that is \
+             resolved, or at a member that has a replica; restoring this one needs --allow-incomplete",
+            MissingKeyspace::list(&missing)
+        )
+        .into());
+    }
+    if left_out > 0 {
+        return Err(format!(
+            "{file} was saved, but it is incomplete: {left_out} keyspaces live on other members, and \
+             this member's release does not include them. Ask an upgraded member, or save them with \
+             `keyspace export`"
+        )
+        .into());
+    }
+    Ok(())
+}
+
+struct Downloaded {
+    /// The member's version; empty if it does not say.
+    version: String,
+    /// How many keyspaces the member says the file lacks.
+    left_out: u64,
 }
 
 /// A snapshot into a new file, once it has proved to be what was sent. Returns the version of the member, if it says so.
@@ -67,17 +102,20 @@ pub async fn fetch(
     keyspace: Option<&str>,
     partial: &Path,
 ) -> Result<String, String> {
+    download(channel, keyspace, partial).await.map(|downloaded| downloaded.version)
+}
+
+async fn download(
+    channel: Asker,
+    keyspace: Option<&str>,
+    partial: &Path,
+) -> Result<Downloaded, String> {
     let stream = match keyspace.map(str::to_string) {
         Some(name) => KeyspacesClient::new(channel).export(KeyspaceExportRequest { name }).await,
         None => MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await,
     };
     let (told, mut stream, _) = stream.map_err(text)?.into_parts();
-    if let Some(count) = told.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()) {
-        eprintln!(
-            "Warning: {count} keyspaces live on other members and are not in this snapshot; save them \
-             with `keyspace export`"
-        );
-    }
+    let left_out = told.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     let (mut at, mut sum, mut last) = (0, Context::new(&SHA256), None);
     let (mut version, mut progress) = (String::new(), Progress::of_bytes("snapshot", 0));
@@ -101,5 +139,5 @@ pub async fn fetch(
         return Err("what arrived is not what was sent: try again".to_string());
     }
     out.sync_data().map_err(|error| error.to_string())?;
-    Ok(version)
+    Ok(Downloaded { version, left_out: left_out.unwrap_or(0) })
 }

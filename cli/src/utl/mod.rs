@@ -5,9 +5,11 @@ mod follow;
 mod place;
 mod restore;
 mod snapshot;
+mod source;
 mod verify;
 
 pub(super) use place::temporary;
+pub(super) use source::WalFlags;
 
 use super::ctl::page::Format;
 use super::ctl::read;
@@ -82,6 +84,8 @@ enum Command {
         /// The newest revision to hash; 0 is the newest that there is
         #[arg(long, default_value_t = 0)]
         rev: i64,
+        #[command(flatten)]
+        wal: WalFlags,
     },
 }
 
@@ -92,6 +96,11 @@ pub(crate) enum SnapshotFile {
     Status {
         /// A snapshot, or a copy of a server's member/snap/db
         file: PathBuf,
+        /// List each keyspace instead: name, state, revision, replica count, quota
+        #[arg(long)]
+        keyspaces: bool,
+        #[command(flatten)]
+        wal: WalFlags,
     },
     /// Make the data directory of a new cluster's member
     Restore(Box<restore::Restore>),
@@ -99,9 +108,11 @@ pub(crate) enum SnapshotFile {
 
 impl SnapshotFile {
     pub(crate) fn run(&self, format: Format) -> Result<Exit, String> {
-        let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         match self {
-            SnapshotFile::Status { file } => snapshot::status(&disk, file, format),
+            SnapshotFile::Status { file, keyspaces: false, wal } => {
+                snapshot::status(file, wal, format)
+            }
+            SnapshotFile::Status { file, wal, .. } => snapshot::keyspaces(file, wal, format),
             SnapshotFile::Restore(restore) => restore.run(),
         }
     }
@@ -111,17 +122,17 @@ impl SnapshotFile {
 enum Snapshot {
     #[command(flatten)]
     File(SnapshotFile),
-    /// Write a snapshot of a member that is stopped, its log included (of a running one:
+    /// Write a snapshot of stopped members, their WALs included (of a running cluster:
     /// quoratectl snapshot save)
     Save {
         /// The file to write; it must not exist
         file: PathBuf,
-        /// What the server is given as --data-dir
+        /// A member's data directory; repeat the flag to take each keyspace from the one where it is newest
+        #[arg(long, required = true)]
+        data_dir: Vec<PathBuf>,
+        /// The member's --wal-dir; one for each --data-dir, in the same order
         #[arg(long)]
-        data_dir: PathBuf,
-        /// What the server is given as --wal-dir
-        #[arg(long)]
-        wal_dir: Option<PathBuf>,
+        wal_dir: Vec<PathBuf>,
     },
 }
 
@@ -176,9 +187,7 @@ impl Typed {
     fn run(&self, version: String) -> Result<Exit, String> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let format = Format::named(&self.write_out)?;
-        if let Command::Defrag { data_dir } | Command::Snapshot(Snapshot::Save { data_dir, .. }) =
-            &self.command
-        {
+        if let Command::Defrag { data_dir } = &self.command {
             check_owner(data_dir, rustix::process::geteuid().as_raw())?;
         }
         match &self.command {
@@ -208,10 +217,12 @@ impl Typed {
                     "finished defragmenting directory {directory}: {before} before, {after} now\n"
                 )))
             }
-            Command::Hashkv { file, rev } => snapshot::hash(&disk, &absolute(file)?, *rev, format),
+            Command::Hashkv { file, rev, wal } => {
+                snapshot::hash(&disk, &absolute(file)?, wal, *rev, format)
+            }
             Command::Snapshot(Snapshot::File(command)) => command.run(format),
             Command::Snapshot(Snapshot::Save { file, data_dir, wal_dir }) => {
-                snapshot::save(&disk, &absolute(file)?, data_dir, wal_dir.as_deref())
+                snapshot::save(&disk, &absolute(file)?, data_dir, wal_dir)
             }
             Command::Backup(backup) => backup.run(),
         }

@@ -5,23 +5,19 @@
 
 use super::follow::Chosen;
 use super::place::Place;
+use super::source::{WalFlags, describe_restored, resolved};
 use crate::progress::Progress;
 use crate::{Exit, beside, serve, server_config};
 use clap::Args;
-use quorate::backup::{self, Source};
-use quorate::btree::Store;
+use quorate::backup::{self, RestoreOptions, RestoreReport, Sum};
 use quorate::io::{Disk, OsDisk, tokio_backend};
-use quorate::mvcc::Keyspace;
 use quorate::node::restore::RestoreError;
-use quorate::node::{Founding, RestoreConfig, RestoreSource, restore};
-use quorate::types::{GroupId, KeyspaceInfo};
-use std::collections::BTreeMap;
+use quorate::node::{Founding, RestoreConfig};
 use std::ffi::OsString;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::runtime::Runtime;
-use tokio::task::JoinHandle;
 
 #[derive(Args)]
 pub struct Restore {
@@ -40,10 +36,10 @@ pub struct Restore {
     /// The member's name
     #[arg(long, default_value = "default")]
     name: String,
-    /// The directory to make; NAME.etcd if left out
+    /// The directory to make; NAME.quorate if left out, which is also the server's default
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Another place for the log
+    /// Directory for the new member's WAL; give the server the same --wal-dir
     #[arg(long)]
     wal_dir: Option<PathBuf>,
     /// Every member of the new cluster, the same for each: name=URL,name=URL
@@ -59,6 +55,11 @@ pub struct Restore {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
     skip_hash_check: bool,
+    /// Restore a backup that lacks some of its cluster's keyspaces; the new cluster will not have them
+    #[arg(long)]
+    allow_incomplete: bool,
+    #[command(flatten)]
+    source_wal: WalFlags,
     /// Revisions to leave out behind the newest one, so that none comes twice for clients that have seen
     /// more than the backup has
     #[arg(long, default_value_t = 0)]
@@ -72,31 +73,13 @@ pub struct Restore {
     initial_memory_map_size: Option<u64>,
 }
 
-/// A file that is compared with its sum while it is read.
-struct Summed<'a> {
-    source: Source,
-    sum: Option<JoinHandle<Result<(), RestoreError>>>,
-    runtime: &'a Runtime,
-}
-
-impl RestoreSource for Summed<'_> {
-    fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
-        self.source.fill(store)
+/// See `backup::BackgroundHash`.
+fn hash_in_background(sum: Sum) -> Box<dyn FnOnce() -> Result<(), RestoreError>> {
+    let own = sum.clone();
+    match std::thread::Builder::new().spawn(move || own.check()) {
+        Ok(thread) => Box::new(|| thread.join().expect("hashing does not panic")),
+        Err(_) => Box::new(move || sum.check()),
     }
-
-    fn listed(&self) -> Result<BTreeMap<GroupId, KeyspaceInfo>, RestoreError> {
-        self.source.listed()
-    }
-
-    fn confirm(&mut self) -> Result<(), RestoreError> {
-        let sum = self.sum.take();
-        sum.map_or(Ok(()), |sum| self.runtime.block_on(sum).expect("nobody ends it early"))
-    }
-}
-
-/// The directories of `paths` that are not there yet, for an attempt that fails: the outer ones first.
-fn missing<'a>(paths: impl IntoIterator<Item = &'a Path>) -> Vec<PathBuf> {
-    paths.into_iter().filter(|path| !path.exists()).map(Path::to_path_buf).collect()
 }
 
 /// Seconds since 1970.
@@ -128,10 +111,6 @@ impl Restore {
         let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;
         let io = tokio_backend::io(runtime.handle().clone());
         let boot = runtime.block_on(serve::boot_config(&config, &io))?;
-        let aside = beside(&config.data_dir, "unpacked");
-        // Of an attempt that was killed.
-        let _ = disk.unlink(&aside);
-        let source = self.source(&disk, &runtime, &aside);
         let Founding::New { members, .. } = boot.founding else {
             unreachable!("there is no member, and the flags found one")
         };
@@ -139,28 +118,12 @@ impl Restore {
         let mut wanted = RestoreConfig::new(&config.data_dir, members, node, incarnation);
         wanted.wal_dir = config.wal_dir.clone();
         wanted.skip_revisions = i64::from(self.bump_revision);
-        let member = config.data_dir.join("member");
-        let (snap, lock) = (member.join("snap"), member.join("lock"));
-        let wal = config.wal_dir.clone().unwrap_or_else(|| member.join("wal"));
-        let made = missing([&*config.data_dir, &member, &snap, &wal]);
-        let done = source.and_then(|mut source| {
-            // Once for its sum, and once for what is in it.
-            let _shown = Progress::of_reading(
-                "restore",
-                &self.file,
-                if self.skip_hash_check { 1 } else { 2 },
-            );
-            restore(&disk, &mut *source, &wanted).map_err(|error| error.to_string())
-        });
-        if done.is_err() {
-            if made.contains(&member) {
-                let _ = disk.unlink(&lock);
-            }
-            // Those that are empty: nobody is to take them for a member's.
-            made.iter().rev().for_each(|path| drop(std::fs::remove_dir(path)));
-        }
-        let _ = disk.unlink(&aside);
-        let done = done?;
+        let name = self.file.to_string_lossy();
+        let done = match name.contains("://") || self.file.is_dir() {
+            true => self.restore_continuous(&disk, &runtime, &wanted)?,
+            false => self.restore_file(&disk, &wanted)?,
+        };
+        eprint!("{}", describe_restored(&self.file, &done, wanted.skip_revisions));
         let mut text: String = warnings.iter().map(|warning| format!("{warning}\n")).collect();
         for member in &wanted.members {
             let is_this = if member.id == node { ", which is this one" } else { "" };
@@ -174,24 +137,39 @@ impl Restore {
             .expect("a String takes all");
         }
         let (file, directory) = (self.file.display(), config.data_dir.display());
-        let revision = done.revisions[0].1;
+        let revision = done.keyspaces[0].revision;
         writeln!(text, "restored snapshot {file} into {directory}: revision {revision}")
             .expect("a String takes all");
         Ok(Exit::print(text))
     }
 
-    fn source<'a>(
+    fn restore_continuous(
         &self,
         disk: &Arc<dyn Disk>,
-        runtime: &'a Runtime,
-        aside: &Path,
-    ) -> Result<Box<dyn RestoreSource + 'a>, String> {
-        let name = self.file.to_string_lossy();
-        if name.contains("://") || self.file.is_dir() {
-            let (place, until) = (Place::open(&name)?, (self.to_revision, self.to_time));
-            let chosen = Chosen::new(&place, self.cluster_id.as_deref(), until, aside);
-            return Ok(Box::new(runtime.block_on(chosen)?.read(place, runtime)));
-        }
+        runtime: &Runtime,
+        wanted: &RestoreConfig,
+    ) -> Result<RestoreReport, String> {
+        let aside = beside(&wanted.data_dir, "unpacked");
+        // Of an attempt that was killed.
+        let _ = disk.unlink(&aside);
+        let place = Place::open(&self.file.to_string_lossy())?;
+        let until = (self.to_revision, self.to_time);
+        let chosen = Chosen::new(&place, self.cluster_id.as_deref(), until, &aside);
+        let done = runtime.block_on(chosen).and_then(|chosen| {
+            let _shown = Progress::of_reading("restore", &self.file, 1);
+            let mut source = chosen.read(place, runtime);
+            backup::restore_source(disk, &mut source, self.allow_incomplete, wanted)
+                .map_err(|error| error.to_string())
+        });
+        let _ = disk.unlink(&aside);
+        done
+    }
+
+    fn restore_file(
+        &self,
+        disk: &Arc<dyn Disk>,
+        wanted: &RestoreConfig,
+    ) -> Result<RestoreReport, String> {
         if self.to_revision.is_some() || self.to_time.is_some() {
             return Err(
                 "--to-revision and --to-time need a continuous backup: a snapshot is of one \
@@ -199,10 +177,17 @@ impl Restore {
                     .to_string(),
             );
         }
-        let source = backup::open(disk, &self.file).map_err(|error| error.to_string())?;
-        let sum = source.sum().filter(|_| !self.skip_hash_check);
-        let sum = sum.map(|sum| runtime.spawn_blocking(move || sum.check()));
-        Ok(Box::new(Summed { source, sum, runtime }))
+        let options = RestoreOptions {
+            skip_hash_check: self.skip_hash_check,
+            allow_incomplete: self.allow_incomplete,
+            wal: self.source_wal.source(),
+            background_hash: Some(hash_in_background),
+        };
+        // The file is read once for its hash and once for its contents.
+        let passes = if self.skip_hash_check { 1 } else { 2 };
+        let _shown = Progress::of_reading("restore", &self.file, passes);
+        backup::restore_file(disk, &resolved(&self.file), &options, wanted)
+            .map_err(|error| error.to_string())
     }
 
     /// The flags that the server will be started with.

@@ -1,18 +1,18 @@
 //! `quorateutl snapshot status` and `save`, and `hashkv`.
 
+use super::source::{self, WalFlags};
 use crate::ctl::page::{Format, Forms, Page, Table};
 use crate::print::human_bytes;
 use crate::progress::Progress;
 use crate::{Exit, beside};
-use quorate::backup::{self, Contents, SnapshotWriter, Source};
+use quorate::backup::{Image, KeyspaceSummary, MissingKeyspace, SnapshotWriter, Source, WalSource};
 use quorate::btree::{Store, StoreIdentity, StoreOptions};
 use quorate::io::Disk;
 use quorate::mvcc::{KeyspaceView, ReadError};
-use quorate::node::restore::{RestoreError, RestoreSource};
-use quorate::node::survivor::{Tail, caught_up};
-use quorate::node::{BootConfig, CoreConfig, Founding, boot};
+use quorate::node::restore::{RestoreError, RestoreSource, StoreSource};
+use quorate::types::GroupId;
 use serde_json::json;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// One row in the form that was asked for.
@@ -33,8 +33,42 @@ fn tell(
     Ok(Exit::print(""))
 }
 
-pub fn status(disk: &Arc<dyn Disk>, file: &Path, format: Format) -> Result<Exit, String> {
-    let source = backup::open(disk, file).map_err(|error| error.to_string())?;
+/// `status --keyspaces`: one row for each keyspace, missing ones included.
+pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, String> {
+    let text = |error: RestoreError| error.to_string();
+    let source = wal.open(file).map_err(text)?;
+    let (held, missing) = (source.keyspaces().map_err(text)?, source.missing().map_err(text)?);
+    let (mut rows, mut objects) = (Vec::new(), Vec::new());
+    for KeyspaceSummary { info, revision, replicas, .. } in &held {
+        let phase = format!("{:?}", info.phase).to_lowercase();
+        objects.push(json!({
+            "name": info.name,
+            "state": phase,
+            "revision": revision,
+            "replicas": replicas,
+            "quotaBytes": info.quota_bytes,
+        }));
+        let replicas = replicas.map_or("all".into(), |count| count.to_string());
+        let quota = if info.quota_bytes > 0 { human_bytes(info.quota_bytes) } else { "-".into() };
+        rows.push(vec![info.name.clone(), phase, revision.to_string(), replicas, quota]);
+    }
+    for MissingKeyspace { name, reason } in &missing {
+        objects.push(json!({ "name": name, "state": "missing", "reason": reason }));
+        rows.push([name.as_str(), "missing", "-", "-", "-"].map(String::from).to_vec());
+    }
+    let table: Table<'_> = (&["KEYSPACE", "STATE", "REVISION", "REPLICAS", "QUOTA"], rows);
+    let forms = Forms {
+        simple: &|page| page.rows(&table),
+        json: Some(json!({ "keyspaces": objects }).to_string()),
+        table: Some(&table),
+        ..Forms::default()
+    };
+    forms.print(format, false)?;
+    Ok(Exit::print(""))
+}
+
+pub fn status(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, String> {
+    let source = wal.open(file).map_err(|error| error.to_string())?;
     let shown = Progress::of_reading("status", file, 1);
     let now = source.status().map_err(|error| error.to_string())?;
     drop(shown);
@@ -60,30 +94,66 @@ pub fn status(disk: &Arc<dyn Disk>, file: &Path, format: Format) -> Result<Exit,
     tell(format, (&names, vec![cells.to_vec()]), &fields, &json)
 }
 
+/// Opens each data directory with its WAL, which must exist.
+fn open_members(
+    disk: &Arc<dyn Disk>,
+    data_dirs: &[PathBuf],
+    wal_dirs: &[PathBuf],
+) -> Result<Vec<StoreSource>, String> {
+    if !wal_dirs.is_empty() && wal_dirs.len() != data_dirs.len() {
+        return Err("give one --wal-dir for each --data-dir, in the same order, or none".into());
+    }
+    let open = |(at, data_dir): (usize, &PathBuf)| {
+        let store = data_dir.join("member/snap/db");
+        if !disk.exists(&store).map_err(|error| error.to_string())? {
+            return Err(format!("there is no member in {}", data_dir.display()));
+        }
+        let wal = wal_dirs.get(at).cloned().unwrap_or_else(|| data_dir.join("member/wal"));
+        StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
+            RestoreError::WalUnusable { wal, why } => format!(
+                "cannot use the WAL in {}: {why}; leave this directory out, or restore {} with \
+                 --ignore-wal",
+                wal.display(),
+                store.display()
+            ),
+            error => error.to_string(),
+        })
+    };
+    data_dirs.iter().enumerate().map(open).collect()
+}
+
+/// Writes the newest state of each keyspace among the data directories. An incomplete file is kept.
 pub fn save(
     disk: &Arc<dyn Disk>,
     file: &Path,
-    data_dir: &Path,
-    wal_dir: Option<&Path>,
+    data_dirs: &[PathBuf],
+    wal_dirs: &[PathBuf],
 ) -> Result<Exit, String> {
-    let found = boot::whose(disk, data_dir, wal_dir).map_err(|error| error.to_string())?;
-    let Some((identity, _)) = found else {
-        return Err(format!("there is no member in {}", data_dir.display()));
-    };
-    let core = CoreConfig::new(identity.cluster, identity.node, identity.incarnation, 1);
-    let mut config = BootConfig::new(data_dir, core, Founding::Never);
-    config.wal_dir = wal_dir.map(Path::to_path_buf);
-    // What this member does not know to be committed may have been acknowledged all the same.
-    let member = caught_up(disk.clone(), config, Tail::Kept).map_err(|error| error.to_string())?;
-    let partial = beside(file, "part");
+    let text = |error: RestoreError| error.to_string();
     if disk.exists(file).map_err(|error| error.to_string())? {
         return Err(format!("{} exists: give another name", file.display()));
     }
+    let stores = open_members(disk, data_dirs, wal_dirs)?;
+    let (image, origins) = Image::newest_of(&stores).map_err(text)?;
+    let names = stores[origins[&GroupId::ROOT]].listed().map_err(text)?;
+    let mut err = String::new();
+    for (group, &at) in &origins {
+        let name = names.get(group).map_or("default", |info| &info.name);
+        let revision = stores[at].view(*group).expect("it was taken from there").revision();
+        let from = data_dirs[at].display();
+        err += &format!("keyspace {name:?}: revision {revision}, from {from}\n");
+    }
+    for (store, data_dir) in stores.iter().zip(data_dirs) {
+        let warnings = store.warnings().map_err(text)?.into_iter();
+        let warnings: Vec<_> = warnings.map(|it| format!("{}: {it}", data_dir.display())).collect();
+        err += &source::warnings(&warnings, &[]);
+    }
+    let missing = image.missing();
+    let partial = beside(file, "part");
     // What an earlier attempt has left.
     let _ = disk.unlink(&partial);
     let write = || {
-        SnapshotWriter::new(Contents::of_applier(&member.state.applier))
-            .write_file(&**disk, &partial)?;
+        SnapshotWriter::of_image(image).write_file(&**disk, &partial)?;
         disk.rename(&partial, file)?;
         disk.sync_dir(file.parent().unwrap_or(Path::new("/")))
     };
@@ -91,12 +161,27 @@ pub fn save(
         let _ = disk.unlink(&partial);
         return Err(error.to_string());
     }
-    Ok(Exit::print(format!("Snapshot saved at {}\n", file.display())))
+    if !missing.is_empty() {
+        err += &format!(
+            "Error: {} was saved, but it is incomplete: it lacks {}. Add those members' directories with \
+             more --data-dir flags, or restore it with --allow-incomplete\n",
+            file.display(),
+            MissingKeyspace::list(&missing)
+        );
+        return Ok(Exit::fail(1, err));
+    }
+    Ok(Exit { code: 0, out: format!("Snapshot saved at {}\n", file.display()), err })
 }
 
-pub fn hash(disk: &Arc<dyn Disk>, file: &Path, rev: i64, format: Format) -> Result<Exit, String> {
+pub fn hash(
+    disk: &Arc<dyn Disk>,
+    file: &Path,
+    wal: &WalFlags,
+    rev: i64,
+    format: Format,
+) -> Result<Exit, String> {
     let text = |error: RestoreError| error.to_string();
-    let source = backup::open(disk, file).map_err(text)?;
+    let source = wal.open(file).map_err(text)?;
     let hashed = |view: KeyspaceView| {
         view.hash_kv(rev).map_err(|error| match error {
             ReadError::Api(error) => quorate::api::errors::row(&error).1.to_string(),
@@ -106,8 +191,7 @@ pub fn hash(disk: &Arc<dyn Disk>, file: &Path, rev: i64, format: Format) -> Resu
     let shown = Progress::of_reading("hashkv", file, 1);
     let hash = match source {
         Source::Store(store) => {
-            let keyspaces = store.keyspaces().map_err(|error| error.to_string())?;
-            hashed(keyspaces[0].view())?
+            hashed(store.view(GroupId::ROOT).expect("every store has the default keyspace"))?
         }
         // The hash leaves out what is compacted, for which the keys have to be in order.
         Source::Snapshot(mut snapshot) => {

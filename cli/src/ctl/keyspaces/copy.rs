@@ -1,15 +1,17 @@
 //! `keyspace restore` and `keyspace clone`: a new keyspace of what a snapshot holds, whole or not at all.
 
+mod settings;
+
 use super::super::connect::RETRY;
 use super::super::{Ctl, Done, Failure, INTERRUPTED, interrupted, snapshot};
 use super::{bytes, one};
 use crate::progress::Progress;
-use crate::utl::temporary;
+use crate::utl::{WalFlags, temporary};
 use bytes::BytesMut;
 use clap::{Args, value_parser};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::backup::{self, Pieces, Source};
+use quorate::backup::{self, Image, Pieces, Snapshot, SnapshotWriter, Source};
 use quorate::codec::load::encode_piece;
 use quorate::io::{Disk, OsDisk, biased_select};
 use quorate::node::{RestoreError, RestoreSource as _};
@@ -17,6 +19,7 @@ use quorate::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::types::version::QUORATE_VERSION;
 use quorate::types::{GroupId, Phase};
 use ring::digest::{SHA256, digest};
+use settings::Settings;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,12 +38,12 @@ pub struct New {
     /// Leave out so many revisions and compact: clients that have seen later ones (Kubernetes) list anew
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
-    /// What it may take on each member, as 500MB or 2GiB; 0 is all there is
-    #[arg(long, default_value = "0", value_parser = bytes)]
-    quota: u64,
-    /// On so many members, and then in their snapshots alone; 0 is on all, for good
-    #[arg(long, default_value_t = 0)]
-    copies: u64,
+    /// Its quota on each member, as 500MB or 2GiB; 0 is unlimited. The source's if left out
+    #[arg(long, value_parser = bytes)]
+    quota: Option<u64>,
+    /// Number of replicas; 0 keeps one on every member. The source's if left out
+    #[arg(long)]
+    copies: Option<u64>,
 }
 
 impl From<RestoreError> for Failure {
@@ -49,12 +52,30 @@ impl From<RestoreError> for Failure {
     }
 }
 
+/// Opens a snapshot that this process has just written.
+fn open_own(file: &Path) -> Result<Snapshot, Failure> {
+    match backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)? {
+        Source::Snapshot(snapshot) => Ok(snapshot),
+        Source::Store(_) => Err(format!("{} is not a snapshot", file.display()).into()),
+    }
+}
+
 impl New {
     pub(super) async fn clone_of(&self, ctl: &Ctl, source: &str) -> Done {
         let file = temporary("clone");
         let done = async {
             snapshot::fetch(ctl.connection.any_stream().await?, Some(source), &file).await?;
-            self.restore(ctl, &file, DEFAULT_KEYSPACE).await
+            // Exports of older members do not record the settings.
+            let list = pb::KeyspaceListRequest { name: source.into() };
+            let listed = match source {
+                DEFAULT_KEYSPACE => None,
+                _ => {
+                    let mut client = KeyspacesClient::new(ctl.member().await?);
+                    client.list(list).await?.into_inner().keyspaces.pop()
+                }
+            };
+            let settings = listed.map(Settings::from).unwrap_or_default();
+            self.create_from(ctl, &open_own(&file)?, GroupId::ROOT, settings).await
         };
         let done = done.await;
         let _ = OsDisk.unlink(&file);
@@ -63,31 +84,75 @@ impl New {
 
     /// Of the keyspace that the file calls `from`.
     pub(super) async fn restore(&self, ctl: &Ctl, file: &Path, from: &str) -> Done {
-        let source = backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)?;
+        self.restore_with(ctl, file, from, &WalFlags::default()).await
+    }
+
+    pub(super) async fn restore_with(
+        &self,
+        ctl: &Ctl,
+        file: &Path,
+        from: &str,
+        wal: &WalFlags,
+    ) -> Done {
+        let source = wal.open(file)?;
         source.check_sum()?;
-        let (Some(sum), Source::Snapshot(snapshot)) = (source.sum(), source) else {
-            return Err(format!("{} is a member's store, not a snapshot", file.display()).into());
+        let is_wanted = |group, name: &str| {
+            name == from || (group == GroupId::ROOT && from == DEFAULT_KEYSPACE)
         };
-        let named = snapshot.listed()?.into_iter().find(|(_, keyspace)| keyspace.name == from);
-        let group = match named {
-            Some((_, keyspace)) if keyspace.phase == Phase::Loading => {
-                return Err(format!("{from} was being restored when the snapshot was taken").into());
+        let found = source.keyspaces()?.into_iter().find(|it| is_wanted(it.group, &it.info.name));
+        let Some(keyspace) = found else {
+            let missing = source.missing()?.into_iter().find(|keyspace| keyspace.name == from);
+            let why = missing
+                .map_or("`snapshot status --keyspaces` lists those it has".into(), |it| it.reason);
+            return Err(format!("{} has no keyspace {from}: {why}", file.display()).into());
+        };
+        if keyspace.info.phase == Phase::Loading {
+            return Err(format!("{from} was being restored when the snapshot was taken").into());
+        }
+        let settings = Settings::from(&keyspace);
+        match source {
+            Source::Snapshot(snapshot) => {
+                self.create_from(ctl, &snapshot, keyspace.group, settings).await
             }
-            Some((group, _)) => group,
-            None if from == DEFAULT_KEYSPACE => GroupId::ROOT,
-            None => return Err(format!("{} has no keyspace {from}", file.display()).into()),
-        };
+            Source::Store(store) => {
+                let image = Image::export_from_store(&store, keyspace.group);
+                let export = temporary("export");
+                let written = SnapshotWriter::of_image(image.expect("the store has listed it"))
+                    .write_file(&OsDisk, &export)
+                    .map_err(|error| error.to_string().into());
+                let snapshot = written.and_then(|_| open_own(&export));
+                // It stays readable while it is open.
+                let _ = OsDisk.unlink(&export);
+                self.create_from(ctl, &snapshot?, GroupId::ROOT, settings).await
+            }
+        }
+    }
+
+    /// Creates the keyspace and loads the snapshot's `group` into it. The flags override `settings`.
+    async fn create_from(
+        &self,
+        ctl: &Ctl,
+        snapshot: &Snapshot,
+        group: GroupId,
+        mut settings: Settings,
+    ) -> Done {
         let pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
         let interrupted = interrupted()?;
         // All that the pieces depend on: the same command goes on with what a killed one has left.
-        let recipe = (sum.stated()?, from, self.rev, self.bump_revision, QUORATE_VERSION);
+        let recipe =
+            (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
         let recipe = digest(&SHA256, format!("{recipe:?}").as_bytes());
+        let copies = match self.copies {
+            Some(copies) => copies,
+            None => settings.possible_replicas(ctl, &self.name).await?,
+        };
+        settings.quota_bytes = self.quota.unwrap_or(settings.quota_bytes);
         let create = pb::KeyspaceCreateRequest {
             name: self.name.clone(),
-            quota_bytes: self.quota,
+            quota_bytes: self.quota.unwrap_or(0),
             to_load: true,
             load_id: u64::from_be_bytes(*recipe.as_ref().first_chunk().expect("32 bytes")),
-            copies: self.copies,
+            copies,
         };
         let made = KeyspacesClient::new(ctl.member().await?).create(create).await?.into_inner();
         if made.phase() != pb::KeyspacePhase::Loading {
@@ -98,7 +163,7 @@ impl New {
         }
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
-            loaded = load(ctl, made.clone(), pieces) => loaded,
+            loaded = load(ctl, made.clone(), pieces, &settings) => loaded,
         };
         match loaded {
             Ok(keyspace) => one(ctl, &keyspace),
@@ -116,6 +181,7 @@ async fn load(
     ctl: &Ctl,
     mut keyspace: pb::Keyspace,
     mut pieces: Pieces<'_>,
+    settings: &Settings,
 ) -> Result<pb::Keyspace, Failure> {
     let mut client = KeyspacesClient::new(ctl.member().await?);
     let mut progress = Progress::of_bytes("restore", 0);
@@ -126,7 +192,15 @@ async fn load(
         let request = pb::KeyspaceLoadRequest { name, cluster_id, piece: bytes.freeze() };
         let until = Instant::now() + PATIENCE;
         keyspace = loop {
-            match client.load(request.clone()).await {
+            let attempt = async {
+                // Before the last piece, with which clients are let in, and no earlier: the source may
+                // have been at its quota, and its rate limits would slow the load down.
+                if piece.end.is_some() {
+                    settings.apply(ctl, &request.name).await?;
+                }
+                client.load(request.clone()).await
+            };
+            match attempt.await {
                 Ok(told) => break told.into_inner(),
                 Err(status) if is_final(&status) || Instant::now() > until => {
                     return Err(status.into());
