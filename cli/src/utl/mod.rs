@@ -1,8 +1,8 @@
 //! `quorateutl`: what is done with files while no server uses them. Commands, flags and output of
 //! `snapshot` and `hashkv` are etcdutl's.
 
-mod follow;
-mod place;
+pub(super) mod follow;
+pub(super) mod place;
 mod restore;
 mod snapshot;
 mod source;
