@@ -12,6 +12,7 @@
     reason = "a benchmark looks at the real clock and works on real files"
 )]
 
+mod age;
 mod cluster;
 mod counters;
 mod floor;
@@ -71,6 +72,10 @@ struct Options {
     /// Only this: puts while the file of --keys keys gets shorter.
     #[arg(long)]
     shrink: bool,
+    /// Only this: the age of the store file and the device's bytes per put, at 1,000 puts a second and at
+    /// saturation, over --keys keys. Compares --builds if they are given.
+    #[arg(long)]
+    age: bool,
     /// Only this: puts on each of these builds of Quorate, in turn.
     #[arg(long, value_delimiter = ',')]
     builds: Vec<PathBuf>,
@@ -111,6 +116,10 @@ async fn run(options: &Options) -> bool {
     }
     if options.shrink {
         shrink::run(options).await;
+        return false;
+    }
+    if options.age {
+        age::run(options).await;
         return false;
     }
     if !options.builds.is_empty() {

@@ -12,6 +12,12 @@ pub(super) struct Pin {
     pub epoch: u64,
 }
 
+/// Keeps the pages of one checkpoint from being reused for as long as it lives.
+#[derive(Debug)]
+pub struct PageHold {
+    pub(super) _pin: Arc<Pin>,
+}
+
 #[derive(Debug)]
 pub(super) struct Epochs {
     inner: Mutex<Inner>,

@@ -132,6 +132,7 @@ pub use buffered::Buffered;
 pub use bulk::BulkLoader;
 pub use checkpoint::{CheckpointDone, CheckpointJob, Step};
 pub use cursor::Cursor;
+pub use epoch::PageHold;
 #[cfg(any(test, feature = "inside"))]
 pub use harness::{fuzz_input, fuzz_open};
 pub use lookup::Finder;

@@ -5,7 +5,7 @@ use super::bulk::BulkLoader;
 use super::cache::Cache;
 use super::catalogue::{self, Catalogue, OlderMetas};
 use super::checkpoint::CheckpointJob;
-use super::epoch::{Epochs, Pin};
+use super::epoch::{Epochs, PageHold, Pin};
 use super::meta::{META_PAGES, Meta, StoreIdentity};
 use super::node::{Child, Counters, Root, Shape};
 use super::page::PAGE_BYTES;
@@ -250,6 +250,10 @@ impl Store {
     /// Number of the newest durable checkpoint.
     pub fn checkpoint(&self) -> u64 {
         self.0.state().meta.checkpoint
+    }
+    /// Keeps the pages of the newest durable checkpoint from being reused.
+    pub fn hold_pages(&self) -> PageHold {
+        PageHold { _pin: self.0.epochs.durable() }
     }
     /// What each group noted with the newest checkpoint.
     pub fn group_metas(&self) -> BTreeMap<GroupId, Bytes> {

@@ -181,6 +181,16 @@ impl Applier {
                 || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
     }
 
+    /// How many bytes of freed pages may stay unused for the sake of copies of the file. The limit is below what
+    /// starts a defragmentation.
+    pub fn copy_window_bytes(&self) -> u64 {
+        if self.defragmentation.is_some() {
+            return 0;
+        }
+        let bytes = self.store.sizes().in_use_bytes / 8 + self.policy.slack_bytes / 4 * 3;
+        bytes.min(self.free_bytes / 16)
+    }
+
     pub fn is_checkpoint_running(&self) -> bool {
         self.running.is_some()
     }

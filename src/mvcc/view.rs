@@ -22,7 +22,8 @@ const PINS_MAX: usize = 32;
 /// give a paged list seconds at a thousand writes per second.
 const PIN_AGE_CHANGES_MAX: u64 = 4096;
 /// The same in checkpoints. A pin holds back what any keyspace frees, also while its own does not change.
-const PIN_AGE_CHECKPOINTS_MAX: u8 = 2;
+/// Under light load there are two checkpoints a second.
+const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
 
 /// By-key roots that a truncated range has pinned, for the pages to come: a read at exactly that
 /// revision then counts and reads as cheaply as one at the newest. Without a pin the same read

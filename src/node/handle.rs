@@ -264,6 +264,7 @@ impl NodeHandle {
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
         self.shared.metrics.tell(page, self.shared.node, &peers, &self.shared.lanes);
+        self.shared.metrics.file_age(page, self.shared.io.clock.now());
     }
 
     /// Queues `action` and waits for its answer. A full queue refuses at once.

@@ -379,7 +379,7 @@ impl StateTask {
             self.lane.applier.fold(now, |group| shared.fold(group));
             let is_busy = self.lane.next(now).is_some() || self.lane.applier.is_fold_due(now);
             if shared.state.is_empty() && !is_busy {
-                let idle_at = crate::io::Mono(self.lane.idle_at_ms() * 1_000_000);
+                let idle_at = crate::io::Mono(self.lane.wake_at_ms() * 1_000_000);
                 biased_select! {
                     () = shared.state.filled() => {},
                     // Who is stopping only waits for its last checkpoint.
@@ -403,6 +403,7 @@ impl StateTask {
             if let Some(Effect::Publish(batch)) = effects.last() {
                 shared.metrics.applied(batch, clock.now() - began);
             }
+            shared.metrics.set_file_behind_since(self.lane.behind_since_ms());
             self.ways.is_save_urgent.store(self.lane.is_save_urgent(), Ordering::Relaxed);
             self.ways.act_on_all(effects);
             if let Some(job) = self.lane.newest()

@@ -18,6 +18,7 @@ mod console;
 mod errors;
 mod etcdctl;
 mod failures;
+mod file_age;
 mod gateway;
 mod harness;
 mod http;

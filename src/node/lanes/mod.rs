@@ -12,6 +12,7 @@
 //! effects that follow (`super::effect`). Whoever drives a member decides only when a lane has its next
 //! step: threads in production (`super::shell`), events in the simulator.
 
+mod age;
 pub mod log;
 pub mod long;
 pub mod state;

@@ -7,6 +7,7 @@
 //!
 //! Groups take turns: one that has had `StateBounds::turn_entries` in a row goes behind the others that wait.
 
+use super::age::{CopyWindow, FileAge};
 use super::store::StoreJob;
 use crate::btree::CheckpointDone;
 use crate::multiraft::apply::{AppliedBatch, Applier, Pressure};
@@ -71,8 +72,8 @@ pub struct StateBounds {
     pub save_entries: u64,
     /// The least time from a checkpoint's end to one that only the number of entries asks for.
     pub save_gap_ms: u64,
-    /// A member that has been idle for so long writes what it has into the store, so that a restart
-    /// has little to replay and a copy of the store is a backup.
+    /// How far the store file may be behind the applied entries under light load; under heavy load, five times
+    /// as far. A member that has been idle for this long also saves what compactions have changed.
     pub idle_ms: u64,
     /// Entries of old revisions that one step of a compaction looks at.
     pub compact_entries: usize,
@@ -118,6 +119,8 @@ pub struct StateLane {
     /// Revision, removed versions and begin of compactions under way.
     compactions: BTreeMap<GroupId, (i64, u64, u64)>,
     saved_ms: Option<u64>,
+    age: FileAge,
+    copies: CopyWindow,
     defragment_began_ms: Option<u64>,
     /// When something was last done.
     busy_ms: u64,
@@ -139,6 +142,8 @@ impl StateLane {
             changes_first: 0,
             compactions: BTreeMap::new(),
             saved_ms: None,
+            age: FileAge::default(),
+            copies: CopyWindow::default(),
             defragment_began_ms: None,
             busy_ms: 0,
             told: Pressure::default(),
@@ -174,10 +179,22 @@ impl StateLane {
 
     /// Whether anybody waits for the end of a checkpoint, or soon will.
     pub fn is_save_urgent(&self) -> bool {
-        self.is_stopping || self.applier.is_checkpoint_urgent()
+        self.is_stopping || self.age.is_unpaced() || self.applier.is_checkpoint_urgent()
     }
 
-    /// When it has something to do even if nothing comes.
+    /// When the oldest entry that the store file lacks was applied. `None` if the file has them all.
+    pub fn behind_since_ms(&self) -> Option<u64> {
+        self.age.behind_since_ms()
+    }
+
+    /// When `step` must be called even if no job arrives.
+    pub fn wake_at_ms(&self) -> u64 {
+        let base_ms = self.bounds.idle_ms;
+        let timers = [self.age.begin_at_ms(base_ms), self.age.end_pacing_at_ms(base_ms)];
+        timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
+    }
+
+    /// When the lane counts as idle if no job arrives.
     pub fn idle_at_ms(&self) -> u64 {
         self.busy_ms + self.bounds.idle_ms
     }
@@ -186,7 +203,7 @@ impl StateLane {
         if let Some(job) = self.others.front() {
             return Some(StateStep::Job(job));
         }
-        if self.applier.is_checkpoint_due() || self.saves_early(now_ms) {
+        if self.applier.is_checkpoint_due() || self.saves_early(now_ms) || self.is_too_old(now_ms) {
             return Some(StateStep::Save);
         }
         let change = self.changes.front().filter(|_| !self.applier.is_overfull());
@@ -207,6 +224,11 @@ impl StateLane {
         (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(StateStep::Idle)
     }
 
+    fn is_too_old(&self, now_ms: u64) -> bool {
+        self.age.begin_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at)
+            && !self.applier.is_checkpoint_running()
+    }
+
     fn saves_early(&self, now_ms: u64) -> bool {
         let StateBounds { save_entries, save_gap_ms, .. } = self.bounds;
         let may = self.saved_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
@@ -219,6 +241,10 @@ impl StateLane {
     pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
+        let is_late = self.age.end_pacing_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at);
+        if is_late || self.is_save_urgent() {
+            self.age.end_pacing(now_ms);
+        }
         match self.next(now_ms) {
             None => return Ok(effects),
             Some(StateStep::Job(job)) if job.changes().is_some() => {
@@ -228,14 +254,19 @@ impl StateLane {
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
                 self.changes_first = self.changes_first.saturating_sub(1);
                 let job = self.changes.pop_front().expect("it is next");
+                let unsaved = self.applier.unsaved_entries();
                 self.job(job, now_ms, &mut effects)?;
+                self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
             }
             Some(StateStep::Job(_)) => {
                 let job = self.others.pop_front().expect("it is next");
                 self.job(job, now_ms, &mut effects)?;
             }
             Some(StateStep::Save) => {
+                let file_bytes = self.applier.store().sizes().file_bytes;
+                self.copies.expire(now_ms, file_bytes, self.applier.copy_window_bytes());
                 let job = Box::new(self.applier.begin_checkpoint()?);
+                self.age.checkpoint_began(now_ms);
                 effects.push(Effect::Store(StoreJob::Checkpoint(job)));
             }
             Some(StateStep::Compact(group)) => {
@@ -324,6 +355,8 @@ impl StateLane {
             StateJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
                 self.saved_ms = Some(now_ms);
+                self.age.checkpoint_ended(now_ms);
+                self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
                 effects.push(Effect::Tell(Told::Saved(outcome.written)));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
                 groups.into_iter().for_each(|group| self.show(group, effects));

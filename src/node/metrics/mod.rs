@@ -39,6 +39,8 @@ pub struct Metrics {
     pub defragment: Histogram,
     /// 1 while one goes on.
     pub defragments: AtomicU64,
+    /// When the oldest entry that the store file lacks was applied.
+    behind_since: Mutex<Option<Mono>>,
     pub proposals_failed: AtomicU64,
     pub slow_applies: AtomicU64,
     /// Ticks of a leader that came so late that followers may have begun to doubt it.
@@ -142,6 +144,7 @@ impl Default for Metrics {
             backend_commit: Histogram::new(0.001, 14),
             defragment: Histogram::new(0.1, 13),
             defragments: AtomicU64::new(0),
+            behind_since: Mutex::default(),
             proposals_failed: AtomicU64::new(0),
             slow_applies: AtomicU64::new(0),
             late_heartbeats: AtomicU64::new(0),
@@ -179,6 +182,21 @@ impl Metrics {
         so_far.requests += written.requests;
         so_far.compaction += written.compaction;
         so_far.defragmentation += written.defragmentation;
+    }
+
+    pub fn set_file_behind_since(&self, since_ms: Option<u64>) {
+        *lock(&self.behind_since) = since_ms.map(|ms| Mono(ms * 1_000_000));
+    }
+
+    /// Adds the age of the store file at `now`.
+    pub fn file_age(&self, page: &mut Page, now: Mono) {
+        let age = lock(&self.behind_since).map_or(Duration::ZERO, |since| now.since(since));
+        page.one(
+            "quorate_store_file_age_seconds",
+            Type::Gauge,
+            "Time since the oldest write that the store file lacks was applied; 0 if it has all.",
+            age.as_secs_f64(),
+        );
     }
 
     /// What one apply job did, and how long it took: its commands share that time equally.

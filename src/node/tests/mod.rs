@@ -2,6 +2,7 @@
 
 mod boots;
 pub(crate) mod cluster;
+mod file_age;
 mod neighbours;
 mod rest;
 pub mod restores;
