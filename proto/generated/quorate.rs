@@ -54,6 +54,31 @@ impl ::prost::Name for KeyspacePlacement {
         "/quorate.KeyspacePlacement".into()
     }
 }
+/// As the answering member sees it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceHealth {
+    #[prost(enumeration = "KeyspaceState", tag = "1")]
+    pub state: i32,
+    /// The replication factor; for a keyspace on every member, the number of voting members.
+    #[prost(uint64, tag = "2")]
+    pub replicas: u64,
+    /// The number of voting replicas that are reachable.
+    #[prost(uint64, tag = "3")]
+    pub reachable: u64,
+    /// IDs of the members whose voting replica is unreachable, ascending.
+    #[prost(uint64, repeated, packed = "false", tag = "4")]
+    pub unreachable: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for KeyspaceHealth {
+    const NAME: &'static str = "KeyspaceHealth";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceHealth".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceHealth".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Keyspace {
     #[prost(string, tag = "1")]
@@ -80,6 +105,9 @@ pub struct Keyspace {
     /// What its clients find in their answers' headers.
     #[prost(uint64, tag = "8")]
     pub cluster_id: u64,
+    /// Absent in answers of older releases.
+    #[prost(message, optional, tag = "11")]
+    pub health: ::core::option::Option<KeyspaceHealth>,
 }
 impl ::prost::Name for Keyspace {
     const NAME: &'static str = "Keyspace";
@@ -147,6 +175,46 @@ impl ::prost::Name for KeyspaceListResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/quorate.KeyspaceListResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceStatusRequest {
+    /// Empty for all keyspaces.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Answer from the member's own catalogue at once, instead of waiting up to 2 s for the default keyspace's quorum.
+    #[prost(bool, tag = "2")]
+    pub serializable: bool,
+}
+impl ::prost::Name for KeyspaceStatusRequest {
+    const NAME: &'static str = "KeyspaceStatusRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceStatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceStatusRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyspaceStatusResponse {
+    /// By name. Revision 0 means that no replica has reported its figures.
+    #[prost(message, repeated, tag = "1")]
+    pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+    /// If false, the most recent changes to the set of keyspaces and their settings may be missing.
+    #[prost(bool, tag = "2")]
+    pub linearizable: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<Site>,
+}
+impl ::prost::Name for KeyspaceStatusResponse {
+    const NAME: &'static str = "KeyspaceStatusResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceStatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceStatusResponse".into()
     }
 }
 /// What is not given stays as it is.
@@ -352,10 +420,51 @@ impl KeyspacePhase {
         }
     }
 }
+/// From best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum KeyspaceState {
+    Healthy = 0,
+    /// It has a quorum, but fewer reachable replicas than its replication factor.
+    UnderReplicated = 1,
+    /// A majority of its replicas is reachable, but has no leader. Brief during an election.
+    NoLeader = 2,
+    /// Half or more of its replicas are unreachable.
+    NoQuorum = 3,
+    /// None of its replicas is reachable.
+    NoReplicas = 4,
+}
+impl KeyspaceState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Healthy => "HEALTHY",
+            Self::UnderReplicated => "UNDER_REPLICATED",
+            Self::NoLeader => "NO_LEADER",
+            Self::NoQuorum => "NO_QUORUM",
+            Self::NoReplicas => "NO_REPLICAS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HEALTHY" => Some(Self::Healthy),
+            "UNDER_REPLICATED" => Some(Self::UnderReplicated),
+            "NO_LEADER" => Some(Self::NoLeader),
+            "NO_QUORUM" => Some(Self::NoQuorum),
+            "NO_REPLICAS" => Some(Self::NoReplicas),
+            _ => None,
+        }
+    }
+}
 crate::api::grpc::service! {
     "quorate.Keyspaces", keyspaces_server::Keyspaces, keyspaces_client::KeyspacesClient,
     unary { "Create" create(KeyspaceCreateRequest) -> Keyspace; "List"
-    list(KeyspaceListRequest) -> KeyspaceListResponse; "Change"
+    list(KeyspaceListRequest) -> KeyspaceListResponse; "Status"
+    status(KeyspaceStatusRequest) -> KeyspaceStatusResponse; "Change"
     change(KeyspaceChangeRequest) -> Keyspace; "Delete" delete(KeyspaceDeleteRequest) ->
     KeyspaceDeleteResponse; "Load" load(KeyspaceLoadRequest) -> Keyspace; "Sites"
     sites(SitesRequest) -> SitesResponse; } server_stream { "Export"

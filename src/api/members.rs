@@ -6,6 +6,7 @@
 use super::convert::member_to_proto;
 use super::errors;
 use super::header::header;
+use super::keyspaces::health::Observer;
 use super::naming::Naming;
 use super::proto::etcdserverpb as pb;
 use super::proto::etcdserverpb::cluster_server::Cluster;
@@ -45,16 +46,32 @@ impl ClusterService {
         change: MembershipChange,
     ) -> Result<(Option<Member>, Vec<pb::Member>), Status> {
         let asked = format!("{change:?}");
-        let changed = self.node.change_membership(change).await;
+        let changed = match (self.node.change_membership(change.clone()).await, change) {
+            (Err(ApiError::Unhealthy), MembershipChange::Remove { id }) => {
+                Err(self.explain_refused_removal(id).await)
+            }
+            (changed, _) => changed.map_err(Status::from),
+        };
         let (member, members) = changed.inspect_err(|error| {
             tracing::warn!(
                 "local-member-id" = %self.node.member_id(),
                 "requested-change" = asked,
-                error = errors::row(error).1,
+                error = error.message(),
                 "rejecting member change request"
             );
         })?;
         Ok((member, members.iter().map(member_to_proto).collect()))
+    }
+
+    /// The leader's refusal carries no detail, so this member finds the keyspaces behind it in its own catalogue.
+    async fn explain_refused_removal(&self, id: NodeId) -> Status {
+        let (code, text) = errors::row(&ApiError::Unhealthy);
+        // Without the barrier the catalogue may lack a keyspace, which only makes the text less specific.
+        let _ = self.node.read_barrier().await;
+        match Observer::of(&self.node).removal_blockers(id) {
+            Some(blockers) => Status::new(code, format!("{text}: {blockers}")),
+            None => Status::new(code, text),
+        }
     }
 }
 

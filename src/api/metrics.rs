@@ -115,6 +115,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
             folds,
         );
     }
+    super::keyspaces::health::metrics(page, node);
     let told = match node.is_default() {
         true => root.catalogue.groups.range(..),
         false => root.catalogue.groups.range(node.group()..=node.group()),

@@ -145,6 +145,7 @@ pub static RPCS: &[Rpc] = &[
     unary(Access::ByRequest, "/v3electionpb.Election/Resign"),
     cluster(Access::AdminNow, "/quorate.Keyspaces/Create"),
     cluster(Access::Admin, "/quorate.Keyspaces/List"),
+    Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Keyspaces/Status") },
     cluster(Access::AdminNow, "/quorate.Keyspaces/Change"),
     cluster(Access::AdminNow, "/quorate.Keyspaces/Delete"),
     Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Export") },

@@ -88,15 +88,11 @@ impl Core {
             let voters = self.root.voters().map(|member| member.id);
             let stay: Vec<NodeId> = voters.filter(|id| !removed.contains(id)).collect();
             let active = stay.iter().filter(|id| health.connected.contains(id)).count();
-            // A keyspace without a quorum would never let go, and its last copy may find no taker.
-            let is_short =
-                |of: &BTreeSet<NodeId>| of.intersection(&health.up).count() <= of.len() / 2;
-            let is_stuck = self.root.catalogue.placements().any(|(_, it)| {
-                !it.holders.is_disjoint(&removed)
-                    && (is_short(&it.homes)
-                        || is_short(&it.holders)
-                        || it.homes.is_subset(&removed))
-            });
+            let is_stuck = self
+                .root
+                .catalogue
+                .placements()
+                .any(|(_, it)| it.blocks_removal(&removed, &health.up));
             if active <= stay.len() / 2 || is_stuck {
                 return Err(ApiError::Unhealthy);
             }

@@ -52,6 +52,18 @@ impl Placement {
     pub fn is_moving(&self) -> bool {
         self.homes != self.target || self.holders != self.target
     }
+
+    /// Whether the members that are `up` form a majority in every configuration that the group may be in.
+    pub fn has_quorum(&self, up: &Members) -> bool {
+        [&self.homes, &self.holders].iter().all(|of| of.intersection(up).count() > of.len() / 2)
+    }
+
+    /// Whether the keyspace prevents the removal of these members. Without a quorum it could never drop their
+    /// replicas, and there may be no member that can take its last replica.
+    pub fn blocks_removal(&self, removed: &Members, up: &Members) -> bool {
+        !self.holders.is_disjoint(removed)
+            && (!self.has_quorum(up) || self.homes.is_subset(removed))
+    }
 }
 
 /// Why a keyspace has the target that it has.

@@ -1,5 +1,7 @@
 //! Keyspaces on some members only: they move while clients write, read and watch at all of them.
 
+pub mod health;
+
 use crate::harness::{Cluster, Member, channel, http_get};
 use crate::keyspaces::{ask, ctl, ok};
 use quorate::api::proto::etcdserverpb as pb;

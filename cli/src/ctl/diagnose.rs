@@ -1,21 +1,29 @@
 //! `diagnose`: what is wrong with a cluster on one page, each with what helps.
 
+use super::keyspaces::health::Unhealthy;
 use super::page::Answer as _;
-use super::survey::{SIGNING_IN, Survey};
+use super::survey::{SIGNING_IN, Survey, Told};
 use super::{Ctl, Done, Failure};
 use crate::print::human_bytes;
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::proto::quorate::{KeyspaceState, KeyspaceStatusRequest};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Entries that a member may be behind without anybody minding.
 const LAG_MAX: u64 = 5_000;
 /// What a disk may need for most syncs, in seconds.
 const SYNC_MAX: f64 = 0.05;
+/// Long enough for an election to finish at the default timeouts.
+const ELECTION_WAIT: Duration = Duration::from_secs(2);
+/// Begins the Status error of a member whose own disk is full. That raises no alarm while the others form a quorum.
+const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
 
 #[derive(Args)]
 pub struct Diagnose {
@@ -27,7 +35,13 @@ pub struct Diagnose {
 impl Diagnose {
     pub async fn run(&self, ctl: &Ctl) -> Done {
         let survey = ctl.survey().await;
-        let found = findings(&survey);
+        let mut found = findings(&survey);
+        let mut keyspaces = unhealthy_keyspaces(ctl, &survey).await;
+        if keyspaces.has(KeyspaceState::NoLeader) {
+            tokio::time::sleep(ELECTION_WAIT).await;
+            keyspaces = unhealthy_keyspaces(ctl, &survey).await;
+        }
+        found.extend(keyspaces.findings());
         let mut page = String::new();
         for (what, help) in &found {
             writeln!(page, "* {what}\n  {help}").expect("memory takes it");
@@ -41,7 +55,7 @@ impl Diagnose {
         for told in survey.endpoints.iter().filter(|it| it.status.is_ok() && it.metrics.is_empty())
         {
             say!(
-                "({} shows no /metrics: its disk and its keyspaces were not looked at)",
+                "({} shows no /metrics: its disk and its keyspaces' alarms were not looked at)",
                 told.endpoint
             );
         }
@@ -63,6 +77,34 @@ impl Diagnose {
     }
 }
 
+/// Asks the best-connected member: one that is cut off would report every keyspace as lost.
+async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
+    let rank = |told: &&Told| {
+        // An older release answers neither the RPC nor with these metrics.
+        let reports_health = told.metrics.contains("\nquorate_keyspaces{");
+        let has_leader = told.read.is_some() || told.sum("etcd_server_has_leader") > 0.0;
+        let peers = told.sum("etcd_network_active_peers") as u64;
+        (has_leader, reports_health, peers, told.status.is_ok())
+    };
+    let Some(observer) = survey.endpoints.iter().max_by_key(rank) else {
+        return Unhealthy::default();
+    };
+    if observer.status.is_ok()
+        && let Ok(channel) = ctl.connection.channel_now(&observer.endpoint).await
+    {
+        let request = KeyspaceStatusRequest { name: String::new(), serializable: true };
+        if let Ok(status) = KeyspacesClient::new(channel).status(request).await {
+            return Unhealthy::from_status(status.get_ref());
+        }
+    }
+    // The RPC needs the root role, and a member that has caught up.
+    if observer.metrics.is_empty() {
+        return Unhealthy::default();
+    }
+    let page = ctl.connection.page(&observer.endpoint, "/metrics").await;
+    Unhealthy::from_metrics(page.as_ref().unwrap_or(&observer.metrics))
+}
+
 /// What is wrong, and what helps.
 fn findings(survey: &Survey) -> Vec<(String, String)> {
     let mut found = Vec::new();
@@ -78,12 +120,21 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
                 format!("{} does not let you in: {why}", told.endpoint),
                 "users are switched on: give a name and its password with --user",
             ),
+            Err(_) if told.metrics.contains("\nquorate_server_is_current 0") => say(
+                format!("{} is catching up, and serves no requests until it has", told.endpoint),
+                "that needs a quorum: bring the other members back (its /readyz says what it waits for); if most \
+                 are lost: docs/recovery/majority.md",
+            ),
             Err(why) if why.starts_with(SIGNING_IN) => say(
                 format!(
                     "{} is there, but nobody can sign in: that takes a majority",
                     told.endpoint
                 ),
                 "bring members back; if most are lost for good: docs/recovery/majority.md",
+            ),
+            Err(why) if !told.metrics.is_empty() => say(
+                format!("{} is running, but does not serve: {why}", told.endpoint),
+                "see its /readyz and the last lines of its log",
             ),
             Err(why) => say(
                 format!("{} does not answer: {why}", told.endpoint),
@@ -178,6 +229,9 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
     let newest = answers().map(|(_, status)| status.raft_index).max().unwrap_or(0);
     for (told, status) in answers() {
         let endpoint = &told.endpoint;
+        for remedy in status.errors.iter().filter_map(|error| error.strip_prefix(DISK_FULL)) {
+            say(format!("{endpoint} has a full disk"), remedy);
+        }
         let [used, quota] =
             [status.db_size_in_use, status.db_size_quota].map(|bytes| bytes.unsigned_abs());
         if quota > 0 && used > quota / 5 * 4 {
@@ -209,7 +263,6 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::survey::Told;
     use quorate::api::proto::etcdserverpb as pb;
     use std::time::Instant;
 
@@ -240,6 +293,8 @@ mod tests {
         let errors = vec!["memberID:26 alarm:NOSPACE ".to_string()];
         let full = told(7, pb::StatusResponse { errors, ..status() });
         assert_eq!(only(full), "member 1a is full: writes are refused");
+        let errors = vec![format!("{DISK_FULL}free some space")];
+        assert_eq!(only(told(7, pb::StatusResponse { errors, ..status() })), "a:1 has a full disk");
         let refused = Err("etcdserver: user name is empty".to_string());
         assert!(only(Told { status: refused, ..told(7, status()) }).contains("let you in"));
         let alone = Err(format!("{SIGNING_IN}context deadline exceeded"));

@@ -58,7 +58,11 @@ impl Told {
         };
         match asked.await {
             Ok((status, read, metrics)) => Told { endpoint, status: Ok(status), read, metrics },
-            Err(why) => Told { endpoint, status: Err(why), read: None, metrics: String::new() },
+            // A member that cannot authenticate anybody, or is still catching up, serves its metrics all the same.
+            Err(why) => {
+                let metrics = connection.page(&endpoint, "/metrics").await.unwrap_or_default();
+                Told { endpoint, status: Err(why), read: None, metrics }
+            }
         }
     }
 

@@ -71,6 +71,7 @@ const PATHS: &[(&str, &str)] = &[
     ("election/resign", "/v3electionpb.Election/Resign"),
     ("keyspace/create", "/quorate.Keyspaces/Create"),
     ("keyspace/list", "/quorate.Keyspaces/List"),
+    ("keyspace/status", "/quorate.Keyspaces/Status"),
     ("keyspace/change", "/quorate.Keyspaces/Change"),
     ("keyspace/delete", "/quorate.Keyspaces/Delete"),
     ("keyspace/export", "/quorate.Keyspaces/Export"),

@@ -1,6 +1,8 @@
 //! The Keyspaces service: further keyspaces come, change and go. It is our own; etcd has none.
 
+pub mod health;
 mod places;
+mod status;
 
 use super::naming::Naming;
 use super::proto::etcdserverpb::SnapshotResponse;
@@ -18,6 +20,7 @@ use crate::types::keyspace::{Limit, LoadId, is_keyspace_name};
 use crate::types::placement::PlaceCommand;
 use crate::types::reply::RootReply;
 use crate::types::{ApiError, Command, GroupId, KeyspaceInfo, NodeId, Phase, RootCommand};
+use health::Observer;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::codegen::{BoxStream, async_trait};
@@ -83,8 +86,13 @@ impl KeyspacesService {
 
     /// What is agreed on about a keyspace, and how it is here.
     fn told(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
-        let root = self.node.root();
-        let listed = root.catalogue.groups.get(&group).ok_or(ApiError::KeyspaceNotFound)?;
+        self.describe_from(&Observer::of(&self.node), group)
+    }
+
+    /// The keyspace's catalogue entry and health, with the figures of the local replica if there is one.
+    fn describe_from(&self, observer: &Observer, group: GroupId) -> Result<pb::Keyspace, ApiError> {
+        let listed =
+            observer.root.catalogue.groups.get(&group).ok_or(ApiError::KeyspaceNotFound)?;
         let KeyspaceInfo { name, quota_bytes, phase, limits } = listed.keyspace.clone();
         let agreed = pb::Keyspace {
             name,
@@ -101,9 +109,14 @@ impl KeyspacesService {
             }),
             placement: listed.placement.as_deref().map(places::placement_to_proto),
             cluster_id: keyspace_id(self.node.cluster_id(), group).0,
+            health: Some(observer.health(&self.node, group)),
             ..pb::Keyspace::default()
         };
-        let here = self.node.figures(group).filter(|here| here.applied.0 > 0);
+        // A replica that is catching up may be behind what this member has reported before.
+        let here = self
+            .node
+            .figures(group)
+            .filter(|here| here.applied.0 > 0 && self.node.is_group_current(group));
         let Figures { bytes, keys, revision, leader, .. } = here.unwrap_or_default();
         Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..agreed })
     }
@@ -152,19 +165,21 @@ impl Keyspaces for KeyspacesService {
         let name = &request.get_ref().name;
         let mut keyspaces: Vec<_> = if name.is_empty() {
             self.node.read_barrier().await?;
-            // One that goes meanwhile is left out.
-            self.node
-                .root()
-                .catalogue
-                .groups
-                .keys()
-                .filter_map(|group| self.told(*group).ok())
-                .collect()
+            let observer = Observer::of(&self.node);
+            let groups = observer.root.catalogue.groups.keys();
+            groups.map(|group| self.describe_from(&observer, *group)).collect::<Result<_, _>>()?
         } else {
             vec![self.described(self.find(name).await?, &request).await?]
         };
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Response::new(pb::KeyspaceListResponse { keyspaces }))
+    }
+
+    async fn status(
+        &self,
+        request: Request<pb::KeyspaceStatusRequest>,
+    ) -> Result<Response<pb::KeyspaceStatusResponse>, Status> {
+        Ok(Response::new(self.report_status(&request).await?))
     }
 
     async fn change(

@@ -9,7 +9,7 @@ use crate::api::server::Via;
 use crate::types::keyspace::DEFAULT_KEYSPACE;
 use crate::types::placement::{Members, PlaceCommand, Placement};
 use crate::types::reply::RootReply;
-use crate::types::{ApiError, GroupId, Member, RootCommand};
+use crate::types::{ApiError, GroupId, Member, NodeId, RootCommand};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
@@ -29,16 +29,27 @@ impl KeyspacesService {
         asked: &Request<T>,
         message: &M,
     ) -> Option<(KeyspacesClient<relay::Way>, Request<M>)> {
+        let home =
+            self.node.home_of(group).filter(|_| !relay::is_told(asked.metadata().as_ref()))?;
+        Some(self.forward_to(home, asked, message.clone()))
+    }
+
+    /// A client for another member, and `message` as a request with the credentials of `asked`.
+    pub(super) fn forward_to<T, M>(
+        &self,
+        member: NodeId,
+        asked: &Request<T>,
+        message: M,
+    ) -> (KeyspacesClient<relay::Way>, Request<M>) {
         let mut headers = asked.metadata().clone().into_headers();
-        let home = self.node.home_of(group).filter(|_| !relay::is_told(&headers))?;
         headers.remove("grpc-encoding");
         headers.remove("grpc-accept-encoding");
         headers.remove(http::header::CONTENT_LENGTH);
         let via = Via { certificate: asked.extensions().get().cloned(), ..Via::default() };
         relay::tell_way(&mut headers, DEFAULT_KEYSPACE, &via);
-        let mut request = Request::new(message.clone());
+        let mut request = Request::new(message);
         *request.metadata_mut() = MetadataMap::from_headers(headers);
-        Some((KeyspacesClient::new(self.relay.to(&self.node, home)), request))
+        (KeyspacesClient::new(self.relay.to(&self.node, member)), request)
     }
 
     /// As `told`, with the figures of a member that has the keyspace if one answers.

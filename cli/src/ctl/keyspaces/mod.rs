@@ -1,11 +1,12 @@
 //! `quoratectl keyspace`: etcdctl has nothing like it.
 
 mod copy;
+pub mod health;
 mod places;
 
 use super::connect::{Asker, Connection};
 use super::page::{Answer, Forms, Page, Table};
-use super::{Ctl, Done, Failure, auth, snapshot};
+use super::{BAD_CONNECTION, Ctl, Done, Failure, auth, snapshot};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -18,6 +19,7 @@ use quorate::types::auth::ROOT;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use tonic::Code;
 
 #[derive(Subcommand)]
 pub enum Keyspace {
@@ -35,7 +37,7 @@ pub enum Keyspace {
         #[arg(long)]
         owner: bool,
     },
-    /// Print all keyspaces besides the default one, or one
+    /// List the named keyspaces, or one of them, with their health; works without a quorum
     List { name: Option<String> },
     /// Change what a keyspace may take; a full one takes writes again some seconds after
     Quota {
@@ -143,7 +145,12 @@ fn history(text: &str) -> Result<History, String> {
 
 impl Keyspace {
     pub async fn run(&self, ctl: &Ctl) -> Done {
-        let mut client = KeyspacesClient::new(ctl.member().await?);
+        let mut client = match (ctl.member().await, self) {
+            (Err(failure), Keyspace::List { name }) if is_outage(&failure) => {
+                return list_from_metrics(ctl, name.as_deref(), failure).await;
+            }
+            (member, _) => KeyspacesClient::new(member?),
+        };
         match self {
             Keyspace::Places(places) => places.run(ctl, client).await,
             Keyspace::Create { name, quota, copies, owner } => {
@@ -163,9 +170,17 @@ impl Keyspace {
                 if *owner { own(ctl, name).await } else { one(ctl, &made) }
             }
             Keyspace::List { name } => {
-                let request = pb::KeyspaceListRequest { name: name.clone().unwrap_or_default() };
-                let reply = client.list(request).await?.into_inner();
-                all(ctl, &reply, &reply.keyspaces)
+                match health::status(&mut client, name.as_deref().unwrap_or_default()).await {
+                    Ok(status) => {
+                        health::warn(&status);
+                        let reply = pb::KeyspaceListResponse { keyspaces: status.keyspaces };
+                        all(ctl, &reply, &reply.keyspaces)
+                    }
+                    Err(error) if matches!(error.code(), Code::Unavailable | Code::Cancelled) => {
+                        list_from_metrics(ctl, name.as_deref(), error.into()).await
+                    }
+                    Err(error) => Err(error.into()),
+                }
             }
             Keyspace::Quota { name, quota } => change(ctl, client, name, Some(*quota), None).await,
             &Keyspace::Limit {
@@ -211,9 +226,7 @@ impl Keyspace {
                     return Err(tonic::Status::from(ApiError::KeyspaceNotFound).into());
                 }
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
-                let how = match *now
-                    || left.is_err_and(|status| status.code() == tonic::Code::NotFound)
-                {
+                let how = match *now || left.is_err_and(|status| status.code() == Code::NotFound) {
                     true => "is gone",
                     false => "is deleted; `keyspace resume` calls it back within a day",
                 };
@@ -222,6 +235,26 @@ impl Keyspace {
             }
         }
     }
+}
+
+/// Whether a member accepted the connection, but could not authenticate the user for lack of a quorum.
+fn is_outage(failure: &Failure) -> bool {
+    failure.code == BAD_CONNECTION && !failure.text.contains("authentication failed")
+}
+
+/// Without a quorum nobody can authenticate by password, and a member that has crashed serves no RPC. Its `/metrics`
+/// still names the unhealthy keyspaces. The list is partial, so the command fails all the same.
+async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> Done {
+    let mut keyspaces = health::from_any_metrics(ctl).await?;
+    keyspaces.retain(|keyspace| name.is_none_or(|name| name == keyspace.name));
+    if !keyspaces.is_empty() {
+        let reply = pb::KeyspaceListResponse { keyspaces };
+        all(ctl, &reply, &reply.keyspaces)?;
+        eprintln!(
+            "Warning: the list is partial: it has only the names and states of unhealthy keyspaces, from /metrics"
+        );
+    }
+    Err(failure)
 }
 
 /// Gives a new keyspace its first user, and says how one gets in as that.
@@ -314,16 +347,19 @@ fn all(ctl: &Ctl, reply: &dyn Answer, keyspaces: &[pb::Keyspace]) -> Done {
             0 => "-".to_string(),
             bytes => bytes.to_string(),
         };
-        // It is on other members.
+        // No replica has reported its figures.
         let known = |figure: String| if keyspace.revision == 0 { "-".to_string() } else { figure };
         vec![
             keyspace.name.clone(),
-            keyspace.phase().as_str_name().to_lowercase(),
+            health::phase(keyspace),
             known(keyspace.keys.to_string()),
             known(keyspace.revision.to_string()),
             known(keyspace.bytes.to_string()),
             quota,
-            format!("{:016x}", keyspace.cluster_id),
+            match keyspace.cluster_id {
+                0 => "-".to_string(),
+                id => format!("{id:016x}"),
+            },
             limits(keyspace.limits.unwrap_or_default()),
         ]
     };

@@ -2,7 +2,7 @@
 
 use super::super::connect::Asker;
 use super::super::{Ctl, Done, Failure};
-use super::print_table;
+use super::{health, print_table};
 use crate::progress::Progress;
 use clap::Subcommand;
 use quorate::api::proto::quorate as pb;
@@ -48,7 +48,10 @@ struct Cluster {
 impl Places {
     pub async fn run(&self, ctl: &Ctl, client: KeyspacesClient<Asker>) -> Done {
         let mut cluster = Cluster { client, told: pb::SitesResponse::default() };
-        cluster.mark(0, None, None).await?;
+        // `where` must work without a quorum.
+        if !matches!(self, Places::Where { .. }) {
+            cluster.mark(0, None, None).await?;
+        }
         match self {
             Places::Where { name } => {
                 return cluster.print_places(ctl, name.as_deref().unwrap_or("")).await;
@@ -148,9 +151,13 @@ impl Cluster {
     }
 
     async fn print_places(&mut self, ctl: &Ctl, name: &str) -> Done {
-        let reply = self.list(name).await?;
+        let status = health::status(&mut self.client, name).await?;
+        health::warn(&status);
+        let pb::KeyspaceStatusResponse { keyspaces, mut members, .. } = status;
+        members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        let reply = pb::KeyspaceListResponse { keyspaces };
         let names = |ids: &[u64]| {
-            let sites = self.told.sites.iter().filter(|site| ids.contains(&site.id));
+            let sites = members.iter().filter(|site| ids.contains(&site.id));
             or_dash(sites.map(|site| site.name.as_str()).collect::<Vec<_>>().join(" "))
         };
         let row = |keyspace: &pb::Keyspace| {

@@ -1,0 +1,229 @@
+//! Keyspace health for `keyspace list` and `diagnose`: fetching it during an outage, and putting it into words.
+
+use super::super::connect::Asker;
+use super::super::{Ctl, Failure};
+use quorate::api::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, label};
+use quorate::api::proto::quorate as pb;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
+use std::collections::BTreeMap;
+use tonic::{Code, Status};
+
+/// Keyspaces named in one finding; the rest are counted.
+const NAMED_MAX: usize = 20;
+
+/// `Keyspaces.Status`, or the nearest equivalent from a member of an older release.
+pub async fn status(
+    client: &mut KeyspacesClient<Asker>,
+    name: &str,
+) -> Result<pb::KeyspaceStatusResponse, Status> {
+    let request = pb::KeyspaceStatusRequest { name: name.to_string(), serializable: false };
+    match client.status(request).await {
+        Err(error) if error.code() == Code::Unimplemented => {
+            let list = client.list(pb::KeyspaceListRequest { name: name.to_string() }).await?;
+            let members = client.sites(pb::SitesRequest::default()).await?.into_inner().sites;
+            let keyspaces = list.into_inner().keyspaces;
+            Ok(pb::KeyspaceStatusResponse { keyspaces, linearizable: true, members })
+        }
+        reply => Ok(reply?.into_inner()),
+    }
+}
+
+pub fn state(keyspace: &pb::Keyspace) -> State {
+    keyspace.health.as_ref().map_or(State::Healthy, pb::KeyspaceHealth::state)
+}
+
+/// The PHASE column. Only a healthy keyspace is plain `serving`.
+pub fn phase(keyspace: &pb::Keyspace) -> String {
+    match (keyspace.phase(), state(keyspace)) {
+        (Phase::Serving, State::Healthy) => "serving".to_string(),
+        (Phase::Serving, state @ State::UnderReplicated) => format!("serving/{}", label(state)),
+        (Phase::Serving, state) => label(state).to_string(),
+        (phase, _) => phase.as_str_name().to_lowercase(),
+    }
+}
+
+/// Reports on standard error what the columns of a list cannot show.
+pub fn warn(status: &pb::KeyspaceStatusResponse) {
+    if !status.linearizable {
+        eprintln!(
+            "Warning: the member reaches no quorum of the default keyspace: keyspaces that were created, changed \
+             or deleted recently may be listed as they were before"
+        );
+    }
+    for (problem, _) in Unhealthy::from_status(status).findings() {
+        eprintln!("Warning: {problem}");
+    }
+}
+
+/// The unhealthy keyspaces according to the first endpoint that serves `/metrics`.
+pub async fn from_any_metrics(ctl: &Ctl) -> Result<Vec<pb::Keyspace>, Failure> {
+    for endpoint in ctl.connection.all().await? {
+        if let Ok(page) = ctl.connection.page(&endpoint, "/metrics").await {
+            let keyspace = |(name, state): (&str, State)| pb::Keyspace {
+                name: name.to_string(),
+                health: Some(pb::KeyspaceHealth { state: state as i32, ..Default::default() }),
+                ..Default::default()
+            };
+            return Ok(labelled(&page).map(keyspace).collect());
+        }
+    }
+    Ok(Vec::new())
+}
+
+fn labelled(page: &str) -> impl Iterator<Item = (&str, State)> {
+    page.lines().filter_map(|line| {
+        let labels = line.strip_prefix(UNHEALTHY_METRIC)?.strip_prefix("{keyspace=\"")?;
+        let (name, state) = labels.strip_suffix("\"} 1")?.split_once("\",state=\"")?;
+        Some((name, STATES.into_iter().find(|it| label(*it) == state)?))
+    })
+}
+
+/// The keyspaces that are not healthy, grouped by state and cause.
+#[derive(Default)]
+pub struct Unhealthy(BTreeMap<(State, Cause), Group>);
+
+/// Which replicas are missing. `/metrics` does not say.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Unknown,
+    Known { reachable: u64, replicas: u64, unreachable: Vec<String> },
+}
+
+#[derive(Default)]
+struct Group {
+    names: Vec<String>,
+    /// More than `names` has if `/metrics` has reached its limit of labels.
+    count: usize,
+}
+
+impl Unhealthy {
+    pub fn from_status(status: &pb::KeyspaceStatusResponse) -> Unhealthy {
+        let member_name = |id: &u64| {
+            let member = status.members.iter().find(|it| it.id == *id && !it.name.is_empty());
+            member.map_or_else(|| format!("{id:x}"), |it| it.name.escape_debug().to_string())
+        };
+        let mut all = Unhealthy::default();
+        for keyspace in status.keyspaces.iter().filter(|it| it.phase() != Phase::Deleted) {
+            if let Some(health) = keyspace.health.as_ref().filter(|it| it.state() != State::Healthy)
+            {
+                let mut unreachable: Vec<_> = health.unreachable.iter().map(member_name).collect();
+                unreachable.sort();
+                let (reachable, replicas) = (health.reachable, health.replicas);
+                all.add(
+                    &keyspace.name,
+                    health.state(),
+                    Cause::Known { reachable, replicas, unreachable },
+                );
+            }
+        }
+        all
+    }
+
+    pub fn from_metrics(page: &str) -> Unhealthy {
+        let mut all = Unhealthy::default();
+        labelled(page).for_each(|(name, state)| all.add(name, state, Cause::Unknown));
+        for state in STATES.into_iter().filter(|state| *state != State::Healthy) {
+            let series = format!("{COUNT_METRIC}{{state=\"{}\"}} ", label(state));
+            let count = page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok());
+            if let Some(count @ 1..) = count {
+                let group = all.0.entry((state, Cause::Unknown)).or_default();
+                group.count = group.count.max(count);
+            }
+        }
+        all
+    }
+
+    fn add(&mut self, name: &str, state: State, cause: Cause) {
+        let group = self.0.entry((state, cause)).or_default();
+        group.names.push(name.to_string());
+        group.count += 1;
+    }
+
+    pub fn has(&self, state: State) -> bool {
+        self.0.keys().any(|(it, _)| *it == state)
+    }
+
+    /// Each problem with its remedy, worst first.
+    pub fn findings(&self) -> Vec<(String, String)> {
+        let finding = |((state, cause), group): (&(State, Cause), &Group)| {
+            let (has, is) = if group.count == 1 { ("has", "is") } else { ("have", "are") };
+            let problem = match state {
+                State::NoReplicas => format!("{has} no reachable replica"),
+                State::NoQuorum => format!("{has} no quorum"),
+                State::NoLeader => format!("{has} no leader"),
+                State::UnderReplicated | State::Healthy => format!("{is} under-replicated"),
+            };
+            (
+                format!("{} {problem}{}", group.subject(), cause.detail()),
+                remedy(*state, cause).to_string(),
+            )
+        };
+        self.0.iter().rev().map(finding).collect()
+    }
+}
+
+impl Group {
+    fn subject(&self) -> String {
+        let named = &self.names[..self.names.len().min(NAMED_MAX)];
+        let noun = if self.count == 1 { "keyspace" } else { "keyspaces" };
+        match self.count - named.len() {
+            0 => format!("{noun} {}", named.join(", ")),
+            more if named.is_empty() => format!("{more} more {noun}"),
+            more => format!("{noun} {} and {more} more", named.join(", ")),
+        }
+    }
+}
+
+impl Cause {
+    fn detail(&self) -> String {
+        let Cause::Known { reachable, replicas, unreachable } = self else { return String::new() };
+        let down = match unreachable.is_empty() {
+            true => String::new(),
+            false => format!("; unreachable: {}", unreachable.join(", ")),
+        };
+        format!(" ({reachable} of {replicas} replicas reachable{down})")
+    }
+}
+
+fn remedy(state: State, cause: &Cause) -> &'static str {
+    match (state, cause) {
+        (State::NoReplicas, _) => {
+            "requests fail: bring back a majority of the members that host it (`keyspace where`); if they are \
+             lost, `keyspace delete NAME --now` and `keyspace restore` from a backup: docs/placement.md"
+        }
+        (State::NoQuorum, _) => {
+            "writes and linearizable reads fail: bring back the members that host it (`keyspace where`); if they \
+             are lost, restore it from a surviving replica or a backup: docs/placement.md"
+        }
+        (State::NoLeader, _) => {
+            "writes and linearizable reads fail: its members must reach each other at their peer URLs, and an \
+             interrupted move needs its target back (`keyspace where`)"
+        }
+        (_, Cause::Known { unreachable, .. }) if unreachable.is_empty() => {
+            "it still serves; if no move is under way (`keyspace where`), add a member that can take a replica, or \
+             lower the replication factor: `keyspace place NAME --copies=N`"
+        }
+        _ => {
+            "it still serves, but tolerates fewer failures: bring the unreachable members back, or replace them"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keyspaces_beyond_the_label_limit_are_counted() {
+        let page = "quorate_keyspaces{state=\"healthy\"} 9\nquorate_keyspaces{state=\"under-replicated\"} 700\n\
+                    quorate_keyspaces{state=\"no-quorum\"} 150\nquorate_keyspaces{state=\"no-replicas\"} 0\n\
+                    quorate_keyspace_unhealthy{keyspace=\"a\",state=\"no-quorum\"} 1\n";
+        let problems: Vec<_> =
+            Unhealthy::from_metrics(page).findings().into_iter().map(|it| it.0).collect();
+        assert_eq!(
+            problems,
+            ["keyspaces a and 149 more have no quorum", "700 more keyspaces are under-replicated"]
+        );
+    }
+}
