@@ -31,6 +31,11 @@ groups:
         expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms{job=~".*(etcd|quorate).*"}) > 0
         labels: { severity: critical }
         annotations: { summary: "{{ $labels.job }}: {{ $labels.alarm_type }} of member {{ $labels.server_id }}" }
+      - alert: QuorateDiskFull
+        expr: max by (job, instance, file) (quorate_disk_full) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "{{ $labels.instance }}: the disk of its {{ $labels.file }} is full" }
       - alert: QuorateSpaceLow
         expr: |
           etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|quorate).*"}
@@ -43,6 +48,36 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "keyspace {{ $labels.keyspace }} has used {{ $value | humanizePercentage }} of its quota" }
+      # Each member reports the keyspaces as it sees them. One that is cut off from the leader sees all of them as lost,
+      # so it counts only while no member has a leader.
+      - alert: QuorateKeyspaceUnavailable
+        expr: |
+          max by (job, keyspace) (
+            quorate_keyspace_unhealthy{state!="under-replicated"}
+              unless on (job, instance) (etcd_server_has_leader == 0 and on (job) etcd_server_has_leader == 1)
+          )
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} has lost its quorum or all its replicas" }
+      # quorate_keyspace_unhealthy names at most 100 keyspaces.
+      - alert: QuorateManyKeyspacesUnavailable
+        expr: |
+          max by (job) (
+            sum by (job, instance) (quorate_keyspaces{state!~"healthy|under-replicated"})
+              unless on (job, instance) (etcd_server_has_leader == 0 and on (job) etcd_server_has_leader == 1)
+          ) > 100
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "{{ $labels.job }}: {{ $value }} keyspaces are unavailable, more than the alerts name" }
+      - alert: QuorateKeyspaceUnderReplicated
+        expr: |
+          max by (job, keyspace) (
+            quorate_keyspace_unhealthy{state="under-replicated"}
+              unless on (job, instance) (etcd_server_has_leader == 0 and on (job) etcd_server_has_leader == 1)
+          )
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} is under-replicated" }
       - alert: QuorateSpaceGoneSoon
         expr: |
           predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|quorate).*"}[4h], 4 * 3600)

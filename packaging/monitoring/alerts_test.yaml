@@ -18,6 +18,8 @@ tests:
       # A learner that is away puts no quorum at risk.
       - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="d"}', values: '1x10' }
       - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="d"}', values: '0x9 stale' }
+      - { series: 'quorate_disk_full{job="quorate",instance="a",file="store"}', values: '0x30' }
+      - { series: 'quorate_disk_full{job="quorate",instance="a",file="wal"}', values: '0x10 1x20' }
       - { series: 'quorate_backup_lag_seconds', values: '2x30' }
       - { series: 'quorate_backup_alive_timestamp_seconds', values: '0x30' }
       - { series: 'etcd_server_has_leader{job="quorate",instance="a"}', values: '1x20 0x10' }
@@ -36,6 +38,11 @@ tests:
       - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="quorate",instance="a",le="0.128"}', values: '0+100x30' }
       - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="quorate",instance="a",le="+Inf"}', values: '0+100x30' }
     alert_rule_test:
+      - eval_time: 15m
+        alertname: QuorateDiskFull
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: a, file: wal, severity: critical }
+            exp_annotations: { summary: "a: the disk of its wal is full" }
       - { eval_time: 9m, alertname: QuorateQuorumAtRisk }
       - eval_time: 15m
         alertname: QuorateQuorumAtRisk
@@ -91,3 +98,42 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, severity: critical }
             exp_annotations: { summary: "quorate: no member answers" }
+  # Keyspace health. Member c is cut off, and from minute 20 on no member has a leader.
+  - interval: 1m
+    input_series:
+      - { series: 'etcd_server_has_leader{job="quorate",instance="a"}', values: '1x19 0x10' }
+      - { series: 'etcd_server_has_leader{job="quorate",instance="c"}', values: '0x30' }
+      # A change between two unavailable states does not restart the alert.
+      - { series: 'quorate_keyspace_unhealthy{job="quorate",instance="a",keyspace="shop",state="no-quorum"}', values: '_x2 1x2 stale' }
+      - { series: 'quorate_keyspace_unhealthy{job="quorate",instance="a",keyspace="shop",state="no-replicas"}', values: '_x5 1x4 stale' }
+      - { series: 'quorate_keyspace_unhealthy{job="quorate",instance="a",keyspace="electing",state="no-leader"}', values: '_x4 1 stale' }
+      - { series: 'quorate_keyspace_unhealthy{job="quorate",instance="a",keyspace="blog",state="under-replicated"}', values: '1x30' }
+      - { series: 'quorate_keyspace_unhealthy{job="quorate",instance="c",keyspace="blog",state="no-quorum"}', values: '1x30' }
+      - { series: 'quorate_keyspaces{job="quorate",instance="a",state="under-replicated"}', values: '500x30' }
+      - { series: 'quorate_keyspaces{job="quorate",instance="c",state="no-quorum"}', values: '400x30' }
+      - { series: 'quorate_keyspaces{job="quorate",instance="c",state="no-replicas"}', values: '100x30' }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: QuorateKeyspaceUnavailable }
+      - eval_time: 5m
+        alertname: QuorateKeyspaceUnavailable
+        exp_alerts:
+          - exp_labels: { job: quorate, keyspace: shop, severity: critical }
+            exp_annotations: { summary: "quorate: keyspace shop has lost its quorum or all its replicas" }
+      - { eval_time: 12m, alertname: QuorateKeyspaceUnavailable }
+      - { eval_time: 12m, alertname: QuorateManyKeyspacesUnavailable }
+      - { eval_time: 12m, alertname: QuorateKeyspaceUnderReplicated }
+      - eval_time: 16m
+        alertname: QuorateKeyspaceUnderReplicated
+        exp_alerts:
+          - exp_labels: { job: quorate, keyspace: blog, severity: warning }
+            exp_annotations: { summary: "quorate: keyspace blog is under-replicated" }
+      - eval_time: 22m
+        alertname: QuorateKeyspaceUnavailable
+        exp_alerts:
+          - exp_labels: { job: quorate, keyspace: blog, severity: critical }
+            exp_annotations: { summary: "quorate: keyspace blog has lost its quorum or all its replicas" }
+      - eval_time: 22m
+        alertname: QuorateManyKeyspacesUnavailable
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: critical }
+            exp_annotations: { summary: "quorate: 500 keyspaces are unavailable, more than the alerts name" }
