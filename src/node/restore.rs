@@ -41,7 +41,7 @@ pub use store::{StoreSource, WalSource};
 use super::boot::{found_logs, found_store, restoring_path};
 use super::membership::cluster_id;
 use crate::btree::{Store, StoreIdentity, StoreOptions};
-use crate::io::{Disk, OverlayDisk};
+use crate::io::Disk;
 use crate::multiraft::turn::{BOOT_INDEX, BOOT_TERM};
 use crate::mvcc::Keyspace;
 use crate::types::{
@@ -234,8 +234,7 @@ pub fn restore(
     if disk.exists(&store_path)? {
         return Err(RestoreError::Exists { path: member_dir });
     }
-    let has_segments = wal_files(disk, &wal_path)?.iter().any(|name| name.ends_with(".wal"));
-    if has_segments && !(begun && is_wal_of(disk, &wal_path, &unfinished)) {
+    if Wal::exists(&**disk, &wal_path)? && !(begun && is_wal_of(disk, &wal_path, &unfinished)) {
         return Err(RestoreError::Exists { path: wal_path });
     }
     if begun {
@@ -254,25 +253,15 @@ pub fn restore(
     Ok(Restored { cluster: config.cluster, revisions })
 }
 
-/// The names of the segments and spare segments in `dir`, which may hold other files as well.
-fn wal_files(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Vec<String>, StorageError> {
-    let mut names = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
-    let is_spare = |name: &str| name.starts_with("spare-") && name.ends_with(".tmp");
-    names.retain(|name| name.ends_with(".wal") || is_spare(name) || name == "preparing.tmp");
-    Ok(names)
-}
-
 /// Whether the interrupted restore that left the store `unfinished` also created this WAL. A second
 /// attempt may name another `--wal-dir`, such as that of a live member.
 fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
-    let overlay = Arc::new(OverlayDisk::new(disk.clone()));
     let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());
-    let (Ok(store), Ok((wal, _))) = (store, Wal::open(overlay, wal_path, WalOptions::default()))
-    else {
+    let (Ok(store), Ok(Some(wal))) = (store, Wal::owner(&**disk, wal_path)) else {
         return false;
     };
     let StoreIdentity { cluster, node, incarnation } = store.identity();
-    *wal.identity() == WalIdentity { cluster, node, incarnation }
+    wal == WalIdentity { cluster, node, incarnation }
 }
 
 /// Removes what an earlier attempt has left. Its mark goes last.
@@ -281,10 +270,7 @@ fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(),
         return Ok(());
     }
     if disk.exists(wal_path)? {
-        for name in wal_files(disk, wal_path)? {
-            disk.unlink(&wal_path.join(name))?;
-        }
-        disk.sync_dir(wal_path)?;
+        Wal::remove(&**disk, wal_path)?;
     }
     disk.unlink(unfinished)?;
     disk.sync_dir(unfinished.parent().expect("the store is in a directory"))

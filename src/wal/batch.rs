@@ -264,7 +264,7 @@ impl<'a> ValidBatch<'a> {
 }
 
 /// Number and length of the batch whose valid head lies at `at`, if one does.
-fn head_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u64, u64)> {
+pub(super) fn head_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u64, u64)> {
     let head = bytes.get(at..)?.get(..HEAD_BYTES)?;
     if u32_at(head, 0) != HEAD_MAGIC {
         return None;

@@ -91,7 +91,8 @@
 //! of the segment, and a sealed or succeeded segment has no excuse at all. Then it refuses to start
 //! and says where. Else it is a tail that no caller was told is safe, and the log ends before it.
 //! What cannot be told from a torn tail is rot in the very last batch; nothing in the log came
-//! after it. Also told apart: a missing segment (the newest is missed by the seal before it), a
+//! after it. So whatever is cut is measured (`tail`) for the caller to report.
+//! Also told apart: a missing segment (the newest is missed by the seal before it), a
 //! file of the wrong length, and a file of another log or under another name.
 //!
 //! # WHY NOT ...
@@ -116,6 +117,7 @@ mod record;
 mod recover;
 mod recycle;
 mod segment;
+mod tail;
 mod writer;
 
 #[cfg(test)]
@@ -124,10 +126,12 @@ mod tests;
 pub use forward::LogSizes;
 #[cfg(any(test, feature = "inside"))]
 pub use harness::{fuzz_input, fuzz_recover};
+pub use recover::Scan;
 #[cfg(any(test, feature = "inside"))]
 pub use segment::SegmentInfo;
+pub use tail::TornTail;
 
-use crate::io::Disk;
+use crate::io::{Disk, OpenMode};
 use crate::types::{
     ClusterId, Entry, GroupId, HardState, Incarnation, LogIndex, NodeId, StorageError, Term,
 };
@@ -264,7 +268,38 @@ impl Wal {
         dir: &Path,
         options: WalOptions,
     ) -> Result<(Wal, BTreeMap<GroupId, GroupLog>), StorageError> {
-        recover::open(disk, dir, options)
+        let (scan, logs) = Wal::scan(disk, dir, options)?;
+        Ok((scan.open()?, logs))
+    }
+
+    /// The first half of `open`: reads and checks the WAL in `dir` without changing anything.
+    pub fn scan(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: WalOptions,
+    ) -> Result<(Scan, BTreeMap<GroupId, GroupLog>), StorageError> {
+        recover::scan(disk, dir, options)
+    }
+
+    /// Which member the WAL in `dir` belongs to, from the header of its newest segment; `None` if
+    /// there is no WAL.
+    pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Option<WalIdentity>, StorageError> {
+        let names = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
+        let newest = names.iter().filter_map(|name| segment::sequence_of_name(name)).max();
+        let Some(sequence) = newest else { return Ok(None) };
+        let path = dir.join(segment::segment_name(sequence));
+        let file = disk.open(&path, OpenMode::Read)?;
+        Ok(Some(segment::Header::read(&*file, &path, sequence)?.identity))
+    }
+
+    /// Durably removes the segments and spares in `dir`. Other files in it stay.
+    pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
+        for name in disk.list(dir)? {
+            if segment::sequence_of_name(&name).is_some() || recycle::is_spare(&name) {
+                disk.unlink(&dir.join(name))?;
+            }
+        }
+        disk.sync_dir(dir)
     }
 
     /// Reads the log as `open` does, with its errors, and changes nothing. Gives the number of its segments.

@@ -16,6 +16,7 @@ use super::recycle::{Spares, fill};
 use super::segment::{
     GroupBounds, Header, Segment, damage, mismatch, segment_name, sequence_of_name,
 };
+use super::tail::{self, TornTail};
 use super::writer::{give_name, write_seal};
 use super::{GroupLog, Wal, WalIdentity, WalOptions};
 use crate::io::Disk;
@@ -24,17 +25,62 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-pub(super) fn open(
+/// A WAL that has been read and checked, but not yet changed. The caller can still refuse it and
+/// leave every byte as it was.
+#[derive(Debug)]
+pub struct Scan {
+    wal: Wal,
+    /// The header and contents of the newest segment.
+    newest: (Header, Vec<u8>),
+    /// The batch number of the seal that the second newest segment must be given again.
+    reseal: Option<u64>,
+}
+
+impl Scan {
+    pub fn identity(&self) -> &WalIdentity {
+        &self.wal.identity
+    }
+
+    pub fn segments(&self) -> usize {
+        self.wal.segments.len()
+    }
+
+    /// How many batches were ever written. Of two copies of one WAL, the newer has more.
+    pub fn batches(&self) -> u64 {
+        self.wal.next_batch - 1
+    }
+
+    /// What `open` discards after the last valid batch.
+    pub fn torn_tail(&self) -> Option<TornTail> {
+        let Segment { path, seed, end, .. } = self.wal.current();
+        let bytes = tail::measure(&self.newest.1, *seed, *end as usize) as u64;
+        (bytes > 0).then(|| TornTail { path: path.clone(), offset: *end, bytes })
+    }
+
+    /// Makes what was read durable, discards a torn tail, and opens the WAL for appending.
+    pub fn open(self) -> Result<Wal, StorageError> {
+        let Scan { mut wal, newest: (header, bytes), reseal } = self;
+        // A process that was killed may have left names that only the cache holds.
+        wal.disk.sync_dir(&wal.dir)?;
+        let segment = wal.segments.pop_back().expect("a log has at least one segment");
+        if let Some(number) = reseal {
+            write_seal(wal.current_mut(), number)?;
+        }
+        let tail = Loaded { segment, header, bytes };
+        let copy = copied(&*wal.disk, &wal.dir, tail, &mut wal.spares)?;
+        wal.segments.push_back(copy);
+        Ok(wal)
+    }
+}
+
+pub(super) fn scan(
     disk: Arc<dyn Disk>,
     dir: &Path,
     options: WalOptions,
-) -> Result<(Wal, BTreeMap<GroupId, GroupLog>), StorageError> {
-    // A process that was killed may have left names that only the cache holds.
-    disk.sync_dir(dir)?;
-    let (mut replay, tail, mut spares) = read(&*disk, dir, options)?;
-    let identity = tail.header.identity;
-    replay.segments.push_back(copied(&*disk, dir, tail, &mut spares)?);
-    let Replay { groups, live, segments, next_batch, .. } = replay;
+) -> Result<(Scan, BTreeMap<GroupId, GroupLog>), StorageError> {
+    let (replay, Loaded { segment, header, bytes }, spares) = read(&*disk, dir, options)?;
+    let Replay { identity, groups, live, mut segments, next_batch, reseal, .. } = replay;
+    segments.push_back(segment);
     let wal = Wal {
         disk,
         dir: dir.to_owned(),
@@ -55,7 +101,7 @@ pub(super) fn open(
     let ids: Vec<GroupId> = wal.groups.keys().copied().collect();
     let logs = ids.into_iter().map(|id| Ok((id, wal.group_log(id)?)));
     let logs = logs.collect::<Result<BTreeMap<_, _>, StorageError>>()?;
-    Ok((wal, logs))
+    Ok((Scan { wal, newest: (header, bytes), reseal }, logs))
 }
 
 pub(super) fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
@@ -229,6 +275,8 @@ struct Replay {
     next_batch: u64,
     /// Where the segment before the next one ended; none before the first.
     previous_end: Option<u64>,
+    /// See `Scan::reseal`.
+    reseal: Option<u64>,
 }
 
 impl Replay {
@@ -240,6 +288,7 @@ impl Replay {
             segments: VecDeque::new(),
             next_batch: 1,
             previous_end: None,
+            reseal: None,
         }
     }
 
@@ -265,7 +314,7 @@ impl Replay {
         let durable = loaded.segment.sequence + 1 < tail.header.sequence || begun(tail);
         if !(written && durable) {
             loaded.segment.end = seal_at;
-            write_seal(&mut loaded.segment, self.next_batch - 1)?;
+            self.reseal = Some(self.next_batch - 1);
         }
         self.segments.push_back(loaded.segment);
         Ok(())

@@ -28,6 +28,11 @@ fn number_of_spare(name: &str) -> Option<u64> {
     (spare_name(number) == name).then_some(number)
 }
 
+/// Whether `name` is that of a spare segment, finished or not.
+pub(super) fn is_spare(name: &str) -> bool {
+    name == PREPARING || number_of_spare(name).is_some()
+}
+
 /// The files that are not part of the log.
 #[derive(Debug)]
 pub(super) struct Spares {

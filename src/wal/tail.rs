@@ -1,0 +1,63 @@
+//! Measures what follows the last valid batch of the newest segment, so that a start can report
+//! what it discards.
+//!
+//! Three things can follow that batch: zeros, the stale records of a recycled segment, and the
+//! remains of a batch that was torn by a crash or damaged later. Only the last is a tail.
+
+use super::batch::{ALIGN, COMMIT_BYTES, HEAD_MAGIC, SEAL_BATCH_BYTES, batch_seed, head_at};
+use super::record::{Kind, RawRecord};
+use crate::codec::variants::Numbered as _;
+use std::fmt;
+use std::path::PathBuf;
+
+/// Bytes at the end of the WAL that belong to no valid batch. Opening the WAL discards them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TornTail {
+    /// The segment file.
+    pub path: PathBuf,
+    /// Where the last valid batch ends.
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+impl fmt::Display for TornTail {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes at offset {} of {}", self.bytes, self.offset, self.path.display())
+    }
+}
+
+/// The length of the tail that starts at `end` in `segment`; 0 if there is none.
+pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
+    let rest = &segment[end..];
+    if let Some((_, length)) = head_at(segment, segment_seed, end) {
+        return usize::try_from(length).map_or(rest.len(), |length| length.min(rest.len()));
+    }
+    let written = &rest[..without_trailing_zeros(rest)];
+    // Stale records end with the seal of the segment's previous use, which has a batch head unless
+    // so much of it was overwritten that less than a seal remains.
+    let has_heads =
+        written.chunks(ALIGN).skip(1).any(|word| word.starts_with(&HEAD_MAGIC.to_le_bytes()));
+    if !has_heads && written.len() as u64 > SEAL_BATCH_BYTES {
+        return written.len().next_multiple_of(ALIGN).min(rest.len());
+    }
+    // The head is lost. The commit record's checksum is seeded with the batch's position, so it
+    // cannot be confused with a stale one.
+    let seed = batch_seed(segment_seed, end);
+    let is_commit = |at: &usize| {
+        rest.get(at + 8) == Some(&Kind::Commit.number())
+            && rest[*at..at + 4] == 4u32.to_le_bytes()
+            && RawRecord::parse(rest, *at, rest.len(), seed).is_ok()
+    };
+    let commit = (0..written.len()).find(is_commit);
+    commit.map_or(0, |at| (at + COMMIT_BYTES).next_multiple_of(ALIGN).min(rest.len()))
+}
+
+/// The length of `bytes` up to the last byte that is not zero.
+fn without_trailing_zeros(bytes: &[u8]) -> usize {
+    // Most of a segment is zeros, and comparing whole blocks is much faster than comparing bytes.
+    const ZEROS: [u8; 4096] = [0; 4096];
+    let zero_blocks = bytes.rchunks_exact(ZEROS.len()).take_while(|block| *block == ZEROS).count();
+    let rest = &bytes[..bytes.len() - zero_blocks * ZEROS.len()];
+    rest.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)
+}
