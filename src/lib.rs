@@ -31,8 +31,9 @@ pub mod transport;
 pub mod node;
 // L8: its state as a file.
 pub mod backup;
-// L9: what clients see.
+// L9: what clients see; how a member is started on what its directories hold.
 pub mod api;
+pub mod startup;
 
 // Measured: 6 to 15 per cent more requests per second than glibc's, and a restore in a tenth less time. Here, where
 // code is optimised; a fuzzer watches the system's.

@@ -5,12 +5,14 @@ use super::checks::Checks;
 use super::discovery::Discovery;
 use super::flags::{Typed, truth};
 use super::logging::{self, Format, LogOptions, Output};
-use super::names::Names;
 use super::rotate::Rotation;
 use super::security;
 use quorate::api::naming;
 use quorate::api::traces::TraceOptions;
 use quorate::node::compactor::Retention;
+pub(super) use quorate::startup::joined;
+use quorate::startup::{ClusterOptions, Location, Names};
+pub use quorate::startup::{ClusterState, InitialMember};
 use quorate::tls::TlsOptions;
 use quorate::types::keyspace::is_keyspace_name;
 use quorate::types::limits::QUOTA_BYTES_DEFAULT;
@@ -27,20 +29,6 @@ const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 8 << 30;
 /// etcd's least: more often would be nothing but noise.
 const PROGRESS_INTERVAL_MIN: &str = "100ms";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterState {
-    New,
-    Existing,
-}
-
-/// One of the members that begin a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMember {
-    pub name: String,
-    /// Sorted; never empty.
-    pub peer_urls: Vec<Url>,
-}
-
 /// How connections without traffic are looked after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
@@ -54,6 +42,8 @@ pub struct Keepalive {
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
+    /// etcd's default directory, if `--data-dir` is not set.
+    pub fallback_data_dir: Option<PathBuf>,
     /// Where the log is, if not below `data_dir`.
     pub wal_dir: Option<PathBuf>,
     pub listen_peer_urls: Vec<Url>,
@@ -230,6 +220,10 @@ impl Config {
             data_dir: flags
                 .path("data-dir")
                 .unwrap_or_else(|| PathBuf::from(format!("{name}.quorate"))),
+            fallback_data_dir: flags
+                .path("data-dir")
+                .is_none()
+                .then(|| PathBuf::from(format!("{name}.etcd"))),
             name,
             wal_dir: flags.path("wal-dir"),
             listen_peer_urls,
@@ -326,31 +320,37 @@ impl Config {
         }
     }
 
+    /// Where the flags say that the member's files are.
+    pub fn location(&self) -> Location {
+        Location {
+            data_dir: self.data_dir.clone(),
+            wal_dir: self.wal_dir.clone(),
+            fallback_data_dir: self.fallback_data_dir.clone(),
+        }
+    }
+
+    /// Who the flags say that the member and its cluster are.
+    pub fn cluster(&self) -> ClusterOptions {
+        ClusterOptions {
+            name: self.name.clone(),
+            advertise_peer_urls: self.advertise_peer_urls.clone(),
+            initial_cluster: self.initial_cluster.clone(),
+            token: self.cluster_token.clone(),
+            state: self.cluster_state,
+            uses_discovery: self.discovery.is_some(),
+        }
+    }
+
     /// What `--initial-cluster` says of this member.
     pub fn own_entry(&self) -> Result<&InitialMember, ConfigError> {
-        self.initial_cluster.iter().find(|m| m.name == self.name).ok_or_else(|| {
-            ConfigError(format!(
-                "--initial-cluster has no member named \"{}\": add {}={} to it, or set --name",
-                self.name,
-                self.name,
-                joined(&self.advertise_peer_urls)
-            ))
-        })
+        let cluster = self.cluster();
+        let own = cluster.own_entry().map_err(ConfigError)?;
+        Ok(self.initial_cluster.iter().find(|entry| *entry == own).expect("it is a copy"))
     }
 
     /// What must hold before a member without data may begin a cluster.
     pub fn check_bootstrap(&self, names: &Names) -> Result<(), ConfigError> {
-        let me = self.own_entry()?;
-        if !names.same(&me.peer_urls, &self.advertise_peer_urls) {
-            return wrong(format!(
-                "--initial-cluster says {}={}, but --initial-advertise-peer-urls={}: make them the \
-                 same",
-                self.name,
-                joined(&me.peer_urls),
-                joined(&self.advertise_peer_urls)
-            ));
-        }
-        Ok(())
+        self.cluster().check_bootstrap(names).map_err(ConfigError)
     }
 }
 
@@ -527,10 +527,6 @@ pub(super) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
         InitialMember { name: name.to_string(), peer_urls }
     };
     Ok(members.into_iter().map(member).collect())
-}
-
-pub(super) fn joined(urls: &[Url]) -> String {
-    urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ use super::checks::Checks;
 use super::config::{Config, InitialMember, joined, parse_cluster};
 use super::ctl::connect::{Connection, Secret};
 use super::ctl::text;
-use super::names::Names;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::{RData, RecordType};
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
@@ -18,6 +17,7 @@ use quorate::api::proto::etcdserverpb::response_op::Response;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb};
 use quorate::io::Io;
 use quorate::node::membership;
+use quorate::startup::Names;
 use quorate::types::url::Url;
 use std::borrow::Cow;
 use std::time::Duration;
@@ -78,12 +78,9 @@ impl Discovery {
     }
 }
 
-/// The configuration with all first members in it, if this member is about to begin a cluster.
+/// The configuration with all first members in it, for a member that has no data yet.
 pub async fn complete<'a>(config: &'a Config, io: &Io) -> Result<Cow<'a, Config>, String> {
     let Some(discovery) = &config.discovery else { return Ok(Cow::Borrowed(config)) };
-    if io.disk.exists(&config.data_dir.join("member/snap/db")).unwrap_or(false) {
-        return Ok(Cow::Borrowed(config));
-    }
     let found = match discovery {
         Discovery::Dns { domain, service } => {
             by_dns(config, &resolver()?, domain, service, io).await?
@@ -152,7 +149,7 @@ async fn by_dns(
 ) -> Result<Vec<InitialMember>, String> {
     let urls = records(resolver, "etcd-server", domain, service).await?;
     let mut names = Names::default();
-    names.learn(urls.iter().chain(&config.advertise_peer_urls), io).await;
+    names.learn(urls.iter().chain(&config.advertise_peer_urls).collect(), io).await;
     let is_own = |url: &Url| {
         let url = std::slice::from_ref(url);
         config.advertise_peer_urls.iter().any(|own| names.same(url, std::slice::from_ref(own)))

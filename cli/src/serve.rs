@@ -1,12 +1,12 @@
 //! From a checked configuration to a serving member, and to its end.
 //!
-//! The order keeps a refused start from touching anything: flags, then the ports, then the data
-//! directory; only then is anything written or answered.
+//! The order keeps a refused start from touching anything: flags, a look at the data directory,
+//! the ports; only then is anything written or answered. The start itself is `quorate::startup`.
 
-use super::config::{ClusterState, Config};
+use super::config::Config;
 use super::doors::{ClientPorts, Doors};
-use super::names::Names;
-use super::{alone, discovery, identity, joining, story, systemd};
+use super::progress::Progress;
+use super::{discovery, story, systemd};
 use quorate::api::front::{Front, Setup};
 use quorate::api::http::HttpOptions;
 use quorate::api::naming::Naming;
@@ -19,12 +19,14 @@ use quorate::multiraft::host::TrimPolicy;
 use quorate::node::handle::RequestLimits;
 use quorate::node::shared::Ended;
 use quorate::node::shell::Running;
-use quorate::node::start::{self, OpenError, StartConfig};
+use quorate::node::start::{self, StartConfig};
 use quorate::node::telling::Expected;
-use quorate::node::{BootConfig, CoreConfig, Founding, NodeHandle, boot, membership};
+use quorate::node::{BootConfig, CoreConfig, Founding, NodeHandle};
+use quorate::startup::{self, Action, Options, Plan};
 use quorate::types::command::AlarmKind;
 use quorate::types::url::Url;
-use quorate::types::{Incarnation, Member, limits};
+use quorate::types::{ClusterId, Incarnation, NodeId, limits};
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -75,27 +77,28 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
 }
 
 async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
+    // Ahead of the ports, which may write certificates into the data directory.
+    let plan = startup::plan(&io.disk, &config.location());
+    let data_dir = plan.as_ref().map_or(&config.data_dir, |plan| &plan.data_dir).clone();
+    let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
     let store = config.data_dir.join("member/snap/db");
     story::starting(config, io.disk.exists(&store).unwrap_or(false));
+    let Plan { action, .. } = plan.map_err(|error| error.to_string())?;
     descriptors::claim();
     let doors = Doors::open(config)?;
     io.net = Arc::new(doors.peers);
 
     let tokens = config.auth_token.open()?;
     let options = AuthOptions { tokens, bcrypt_cost: config.bcrypt_cost };
-    identity::settle_foreign(config, &io)?;
-    let config = &*discovery::complete(config, &io).await?;
-    let boot = boot_config(config, &io).await?;
-    if config.force_new_cluster {
-        alone::stand_alone(&boot, &io).await?;
-    }
-    let running =
-        start::open(&io, boot, start_config(config)).await.map_err(|error| match error {
-            OpenError::Boot(error) => {
-                format!("{error} (data directory {})", config.data_dir.display())
-            }
-            OpenError::Peers(error) => format!("{error}; choose another --listen-peer-urls"),
-        })?;
+    let config = &*match action {
+        Action::Bootstrap => discovery::complete(config, &io).await?,
+        _ => Cow::Borrowed(config),
+    };
+    let is_takeover = matches!(action, Action::TakeOver | Action::ResumeTakeover);
+    let progress = is_takeover.then(|| Progress::of_reading("taking over", &store, 1));
+    let started = startup::start(&io, startup_options(config)).await;
+    drop(progress);
+    let running = started.map_err(|error| error.to_string())?;
     // Not before: until here a signal simply ends the process.
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
     let outcome = serve_clients(config, options, doors.clients, &running, &io).await;
@@ -238,6 +241,7 @@ async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Re
 /// A member is ready once the cluster knows it and it knows a leader (etcd's rule).
 fn is_ready(handle: &NodeHandle) -> bool {
     handle.has_leader()
+        && handle.is_current()
         && handle
             .members()
             .iter()
@@ -274,44 +278,13 @@ pub fn start_config(config: &Config) -> StartConfig {
 /// What the flags mean for the data directory: found a member, or recover the one that is there.
 /// Only a member that joins a cluster waits for anybody.
 pub async fn boot_config(config: &Config, io: &Io) -> Result<BootConfig, String> {
-    let rows: Vec<Member> = config
-        .initial_cluster
-        .iter()
-        .map(|member| {
-            let peer_urls: Vec<String> = member.peer_urls.iter().map(Url::to_string).collect();
-            let id = membership::member_id(&peer_urls, &config.cluster_token, None);
-            Member { id, name: member.name.clone(), peer_urls, ..Member::default() }
-        })
-        .collect();
-    let cluster = membership::cluster_id(rows.iter().map(|member| member.id));
-    let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref())
-        .map_err(|error| format!("{error} (data directory {})", config.data_dir.display()))?;
-    let (cluster, node, founding) = match found {
-        Some((found, root)) => {
-            identity::Flags { config, rows: &rows, cluster }.check(io, &found, &root).await?;
-            (found.cluster, found.node, Founding::Never)
-        }
-        None if config.cluster_state == ClusterState::Existing => {
-            let (cluster, node) = joining::place(config, io).await?;
-            (cluster, node, Founding::Join)
-        }
-        None => {
-            let me = config.own_entry().map_err(|error| error.to_string())?;
-            let mut names = Names::default();
-            if me.peer_urls != config.advertise_peer_urls {
-                names.learn(me.peer_urls.iter().chain(&config.advertise_peer_urls), io).await;
-            }
-            config.check_bootstrap(&names).map_err(|error| error.to_string())?;
-            // The other members have the id that follows from the list, whatever is advertised.
-            let entry = config.initial_cluster.iter().position(|entry| entry == me);
-            let node = rows[entry.expect("it has an entry")].id;
-            (cluster, node, Founding::New { members: rows, groups: Vec::new() })
-        }
-    };
-    let origin = nonzero(io);
-    let mut core = CoreConfig::new(cluster, node, Incarnation(nonzero(io)), origin);
-    core.seed = io.entropy.u64();
-    core.name = config.name.clone();
+    startup::boot_config(io, &startup_options(config)).await.map_err(|error| error.to_string())
+}
+
+/// What the flags mean for `startup::start`.
+pub fn startup_options(config: &Config) -> Options {
+    // The start fills in who the member is.
+    let mut core = CoreConfig::new(ClusterId(0), NodeId::NONE, Incarnation(0), 0);
     core.client_urls = config.advertise_client_urls.iter().map(Url::to_string).collect();
     core.tick_ms = config.heartbeat_ms;
     core.election_ticks =
@@ -329,14 +302,15 @@ pub async fn boot_config(config: &Config, io: &Io) -> Result<BootConfig, String>
     core.quota_bytes = config.quota_bytes.unwrap_or(0);
     core.auto_compaction = config.auto_compaction;
     core.lease_checkpoint_ms = config.lease_checkpoints.then_some(LEASE_CHECKPOINT_MS);
-    let mut boot = BootConfig::new(&config.data_dir, core, founding);
+    let mut boot = BootConfig::new(&config.data_dir, core, Founding::Never);
     boot.wal_dir = config.wal_dir.clone();
     boot.store = StoreOptions { cache_bytes: config.cache_bytes };
     boot.checkpoint.buffer_bytes = quorate::types::limits::buffer_bytes(config.cache_bytes);
-    Ok(boot)
-}
-
-fn nonzero(io: &Io) -> u64 {
-    let mut drawn = std::iter::repeat_with(|| io.entropy.u64());
-    drawn.find(|number| *number != 0).expect("it never ends")
+    Options {
+        cluster: config.cluster(),
+        boot,
+        fallback_data_dir: config.fallback_data_dir.clone(),
+        force_new_cluster: config.force_new_cluster,
+        start: start_config(config),
+    }
 }

@@ -1,7 +1,7 @@
 //! One cluster of whole servers: machines, the processes on them, and how those begin and end.
 //!
 //! A process starts as production's does: flags become a configuration (`cli`), that becomes a
-//! boot and a start (`cli::serve`, `node::start`), and the gRPC services answer for it. How it may
+//! running member (`quorate::startup`), and the gRPC services answer for it. How it may
 //! end is judged here.
 
 use super::first_instant::{self, Served};
@@ -295,13 +295,10 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     }) else {
         return End::Member(Ended::Asked);
     };
-    let mut settings = serve::start_config(&config);
-    let boot = match serve::boot_config(&config, &io).await {
-        Ok(boot) => tuned(&plan, boot),
-        Err(text) => return End::Refused(text),
-    };
-    settings.observer = Some(Arc::new(Tap { world: world.clone(), host, role }));
-    let running = match start::open(&io, boot, settings).await {
+    let mut options = serve::startup_options(&config);
+    options.boot = tuned(&plan, options.boot);
+    options.start.observer = Some(Arc::new(Tap { world: world.clone(), host, role }));
+    let running = match quorate::startup::start(&io, options).await {
         Ok(running) => Arc::new(running),
         Err(error) => return End::Refused(error.to_string()),
     };

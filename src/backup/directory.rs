@@ -13,7 +13,7 @@ use crate::node::restore::RestoreError;
 use crate::types::{ClusterId, Member, NodeId, StorageError};
 use bytes::Bytes;
 use prost::Message;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const METADATA: i64 = 1;
@@ -89,13 +89,21 @@ pub struct EtcdDirectory {
 impl EtcdDirectory {
     /// `member_dir` is what holds `snap` and `wal`.
     pub fn open(disk: &Arc<dyn Disk>, member_dir: &Path) -> Result<EtcdDirectory, RestoreError> {
+        EtcdDirectory::open_with_wal(disk, member_dir, &member_dir.join("wal"))
+    }
+
+    /// Like `open`, for a server whose WAL is in `wal_dir` (etcd's `--wal-dir`).
+    pub fn open_with_wal(
+        disk: &Arc<dyn Disk>,
+        member_dir: &Path,
+        wal_dir: &Path,
+    ) -> Result<EtcdDirectory, RestoreError> {
         let path = member_dir.join("snap/db");
         let Source::Snapshot(state) = open(disk, &path)? else {
             return Err(RestoreError::NoSnapshot { path });
         };
-        let wal_dir = member_dir.join("wal");
-        let Log { metadata, last, members: added } = read_log(disk, &wal_dir)?;
-        let metadata = metadata.ok_or(RestoreError::NoSnapshot { path: wal_dir })?;
+        let Log { metadata, last, members: added } = read_log(disk, wal_dir)?;
+        let metadata = metadata.ok_or(RestoreError::NoSnapshot { path: wal_dir.into() })?;
         let is_fresh = last == added.len() as u64;
         let meta = state.rows("meta")?;
         let index = meta.get(rows::CONSISTENT_INDEX).and_then(|value| value[..].try_into().ok());
@@ -113,12 +121,23 @@ impl EtcdDirectory {
             last,
         })
     }
+
+    /// The paths of etcd's WAL segments in `dir`, oldest first. They are named `SEQUENCE-INDEX.wal`,
+    /// which no file of Quorate's is.
+    pub fn wal_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
+        let is_number = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
+        let is_segment = |name: &String| {
+            let numbers = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
+            numbers.is_some_and(|(sequence, index)| is_number(sequence) && is_number(index))
+        };
+        let names = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
+        Ok(names.into_iter().filter(is_segment).map(|name| dir.join(name)).collect())
+    }
 }
 
 fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
     let (mut log, mut crc) = (Log::default(), 0);
-    for name in disk.list(wal_dir)?.into_iter().filter(|name| name.ends_with(".wal")) {
-        let path = wal_dir.join(name);
+    for path in EtcdDirectory::wal_files(&**disk, wal_dir)? {
         let file = disk.open(&path, OpenMode::Read)?;
         let mut bytes = vec![0; file.len()? as usize];
         file.read_exact_at(&mut bytes, 0)?;

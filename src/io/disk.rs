@@ -53,6 +53,14 @@ pub trait Disk: Send + Sync + Debug {
     /// Takes the file at `path` (created when missing) for this process, until the lock is
     /// dropped. `StorageError::Locked` when somebody else has it.
     fn lock(&self, path: &Path) -> Result<Box<dyn DiskLock>, StorageError>;
+    /// Whether somebody holds a lock on the existing file at `path`. Real disks also report the
+    /// record locks (fcntl) that etcd takes on its WAL.
+    fn is_locked(&self, path: &Path) -> Result<bool, StorageError> {
+        match self.lock(path) {
+            Err(StorageError::Locked { .. }) => Ok(true),
+            taken => taken.map(|_| false),
+        }
+    }
     /// Bytes that this process may still write below `dir`.
     fn free_bytes(&self, dir: &Path) -> Result<u64, StorageError>;
 }

@@ -5,6 +5,7 @@
 
 use super::{BoxFuture, BoxFutureRef};
 use bytes::{Bytes, BytesMut};
+use core::net::IpAddr;
 use std::io;
 
 pub trait Net: Send + Sync {
@@ -13,6 +14,11 @@ pub trait Net: Send + Sync {
     fn listen(&self, addr: String) -> BoxFuture<io::Result<Box<dyn Listener>>>;
     /// Connects to `host:port`. Small writes leave at once (TCP_NODELAY).
     fn dial(&self, addr: String) -> BoxFuture<io::Result<Connection>>;
+    /// The addresses of a host name. A network without a resolver knows none, and names are then
+    /// compared as text.
+    fn resolve(&self, _host: String) -> BoxFuture<io::Result<Vec<IpAddr>>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
 }
 
 pub trait Listener: Send {

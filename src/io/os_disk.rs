@@ -7,6 +7,7 @@
 
 use super::disk::{Disk, DiskLock, File, OpenMode};
 use crate::types::StorageError;
+use rustix::process::FlockType;
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, IoSlice};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -104,6 +105,20 @@ impl Disk for OsDisk {
             Err(fs::TryLockError::WouldBlock) => {
                 Err(StorageError::Locked { path: path.to_path_buf() })
             }
+            Err(fs::TryLockError::Error(e)) => Err(StorageError::io("lock", path, e)),
+        }
+    }
+
+    fn is_locked(&self, path: &Path) -> Result<bool, StorageError> {
+        let file = fs::File::open(path).map_err(|e| StorageError::io("open", path, e))?;
+        let conflict = rustix::process::fcntl_getlk(&file, &FlockType::WriteLock.into());
+        // A file system without record locks has none that could conflict.
+        if matches!(conflict, Ok(Some(_))) {
+            return Ok(true);
+        }
+        match file.try_lock_shared() {
+            Ok(()) => Ok(false),
+            Err(fs::TryLockError::WouldBlock) => Ok(true),
             Err(fs::TryLockError::Error(e)) => Err(StorageError::io("lock", path, e)),
         }
     }

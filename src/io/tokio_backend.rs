@@ -136,6 +136,13 @@ impl Net for TokioNet {
             Ok(connection(socket, addr))
         })
     }
+
+    fn resolve(&self, host: String) -> BoxFuture<io::Result<Vec<std::net::IpAddr>>> {
+        Box::pin(async move {
+            let found = tokio::net::lookup_host((host, 0)).await?;
+            Ok(found.map(|address| address.ip()).collect())
+        })
+    }
 }
 
 #[derive(Debug)]

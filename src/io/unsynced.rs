@@ -41,6 +41,9 @@ impl Disk for UnsyncedDisk {
     fn lock(&self, path: &Path) -> Result<Box<dyn DiskLock>, StorageError> {
         OsDisk.lock(path)
     }
+    fn is_locked(&self, path: &Path) -> Result<bool, StorageError> {
+        OsDisk.is_locked(path)
+    }
     fn free_bytes(&self, dir: &Path) -> Result<u64, StorageError> {
         OsDisk.free_bytes(dir)
     }

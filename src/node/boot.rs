@@ -3,23 +3,12 @@
 //! ```text
 //! <data-dir>/member/lock        held while the process lives
 //! <data-dir>/member/snap/db     the store
-//! <data-dir>/member/wal/*.wal   the log
+//! <data-dir>/member/wal/*.wal   the WAL
+//! <data-dir>/member/wal-dir     where the WAL was at the last start, if not in the default place
 //! ```
 //!
-//! ## Founding
-//!
-//! The store is made first, with the first members and every group's birth point in its first
-//! checkpoint; then the log, with each group's start in its first batch. Only the log makes the
-//! directory count:
-//! - a crash before the store's file has its name leaves nothing of it;
-//! - a store at its birth without a log, or with a log without its first batch, was never part of
-//!   a cluster (nothing was voted, nothing acknowledged): both are removed and founding starts
-//!   again. A store that has moved on and has no log is refused: the log was lost, or is on a
-//!   volume that is not mounted;
-//! - once the first batch is synced, the directory is whole.
-//!
-//! The incarnation is drawn by the caller for every attempt: a half-made directory that is thrown
-//! away never bound one.
+//! Everything is read and checked before anything is written, so a refused start changes nothing.
+//! A file named `db` is never removed: `bootstrap` says how an incomplete bootstrap is recognized.
 //!
 //! ## Recovering
 //!
@@ -34,33 +23,34 @@
 //! | in the log, another term, or after its end, and it is an installed snapshot | the log's new start was not written when the member stopped: it is written now |
 //! | the same, and it is not | the log has lost what was durable: refused |
 
+use super::bootstrap;
 use super::config::CoreConfig;
 use super::core::{Core, GroupStart};
 use super::engine::Engine;
 use super::lanes::{LogLane, StateLane, StoreLane};
+use super::side_file;
 use crate::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
-use crate::io::Disk;
+use crate::io::{Disk, DiskLock};
 use crate::multiraft::apply::Applier;
 use crate::multiraft::catalogue::{Catalogue, unnamed};
 use crate::multiraft::checkpoint::CheckpointPolicy;
 use crate::multiraft::meta::GroupMeta;
 use crate::multiraft::root::{ROOT_TREE, RootState};
 use crate::multiraft::snapshots::{Installer, SnapshotServer};
-use crate::multiraft::turn::{BOOT_INDEX, BOOT_TERM, hard_state_at};
+use crate::multiraft::turn::{BOOT_INDEX, hard_state_at};
 use crate::mvcc::Keyspace;
 use crate::raft;
 use crate::types::{
     ClusterId, ConfState, GroupId, HardState, Incarnation, KeyspaceInfo, LogIndex,
     Member as MemberRow, NodeId, StorageError, Term, limits,
 };
-use crate::wal::{Batch, GroupLog, Record, Wal, WalIdentity, WalOptions};
+use crate::wal::{Batch, GroupLog, Record, Scan, TornTail, Wal, WalOptions};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A log's first segment: nobody is served before it is filled with zeros and, at the first start,
-/// copied. The next one is made while the member serves.
-const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
+/// The file that records the last `--wal-dir`, below the data directory.
+const WAL_DIR_FILE: &str = "member/wal-dir";
 
 /// What a start needs to know.
 #[derive(Clone, Debug)]
@@ -151,7 +141,11 @@ pub enum BootError {
     )]
     LogLost { group: GroupId, applied: LogIndex, log_last: LogIndex },
     /// The store holds data and there is no log beside it.
-    #[error("the store holds data, but there is no log in {path}")]
+    #[error(
+        "there is a store, but no WAL in {path}, or an empty one: correct --wal-dir or mount the \
+         WAL's volume; if the WAL is lost, {}",
+        REMEDY
+    )]
     LogMissing { path: PathBuf },
     /// The member of this directory was removed from its cluster.
     #[error("{path}: member {node} is no member of its cluster any more")]
@@ -184,109 +178,82 @@ pub fn whose(
         return Ok(None);
     }
     // Held for the look: another process may be writing the pages that are read.
-    let _lock = disk.lock(&data_dir.join("member/lock"))?;
-    let store = Store::open(disk.clone(), &store_path, StoreOptions::default())?;
+    let _lock = lock_existing(&**disk, data_dir)?;
+    let store = Store::open_to_read(disk.clone(), &store_path, StoreOptions::default())?;
     let identity = store.identity();
     let root = RootState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
     Ok(Some((identity, root)))
 }
 
+/// Locks the data directory without creating its lock file. Without that file no member runs on it.
+pub fn lock_existing(
+    disk: &dyn Disk,
+    data_dir: &Path,
+) -> Result<Option<Box<dyn DiskLock>>, StorageError> {
+    let path = data_dir.join("member/lock");
+    disk.exists(&path)?.then(|| disk.lock(&path)).transpose()
+}
+
+/// The `--wal-dir` of the last start on this data directory, if it had one.
+pub fn last_wal_dir(disk: &dyn Disk, data_dir: &Path) -> Result<Option<PathBuf>, StorageError> {
+    Ok(side_file::read(disk, &data_dir.join(WAL_DIR_FILE))?.map(PathBuf::from))
+}
+
 /// Recovers the member in the data directory, or founds it.
 pub fn boot(disk: Arc<dyn Disk>, config: BootConfig) -> Result<Engine, BootError> {
-    let store_path = config.store_path();
-    let wal_path = config.wal_path();
-    let member_dir = config.data_dir.join("member");
-    disk.create_dir_all(&member_dir.join("snap"))?;
-    let lock = disk.lock(&member_dir.join("lock"))?;
+    let lock = match lock_existing(&*disk, &config.data_dir)? {
+        Some(lock) => lock,
+        None => {
+            // A refusal must not leave a lock file behind. What is read without the lock is not used.
+            examine(&disk, &config)?;
+            disk.create_dir_all(&config.data_dir.join("member"))?;
+            disk.lock(&config.data_dir.join("member/lock"))?
+        }
+    };
+    let recovery = match examine(&disk, &config)? {
+        Some(recovery) => recovery,
+        None => {
+            bootstrap::run(&disk, &config)?;
+            Recovery::plan(&disk, &config)?
+        }
+    };
+    recovery.run(disk, config, lock)
+}
+
+/// What `check` has found in a WAL that a start would accept.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WalReport {
+    pub segments: usize,
+    /// What a start would discard.
+    pub torn_tail: Option<TornTail>,
+}
+
+/// Runs the checks of `boot` on an existing member, with the same errors, and changes nothing. The
+/// caller holds the lock.
+pub fn check(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<WalReport, BootError> {
+    let recovery = examine(disk, config)?;
+    let Recovery { wal, .. } = recovery.ok_or(BootError::NoData { path: config.store_path() })?;
+    Ok(WalReport { segments: wal.segments(), torn_tail: wal.torn_tail() })
+}
+
+/// Reads what is there. `None` means that there is no member and one may be bootstrapped.
+fn examine(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<Option<Recovery>, BootError> {
+    let (store_path, wal_path) = (config.store_path(), config.wal_path());
     let unfinished = restoring_path(&store_path);
     if disk.exists(&unfinished)? {
         return Err(BootError::RestoreUnfinished { path: unfinished });
     }
-    let whole = disk.exists(&store_path)? && Wal::exists(disk.as_ref(), &wal_path)?;
-    // Opening for writing repairs what a crash has left: a directory that is not ours must be
-    // refused before. One that cannot be read says why when it is opened.
-    if whole && let Ok(store) = Store::open_to_read(disk.clone(), &store_path, config.store) {
-        let owner = store.identity();
-        check_owner(&config, &store_path, owner.cluster, owner.node)?;
+    if disk.exists(&store_path)? {
+        return Recovery::plan(disk, config).map(Some);
     }
-    let (wal, logs) = if whole {
-        Wal::open(disk.clone(), &wal_path, config.wal)?
-    } else if Wal::exists(disk.as_ref(), &wal_path)? {
-        // A log is made last: without a store beside it, the store was lost.
-        return Err(BootError::NoData { path: store_path });
-    } else {
-        found(&disk, &config, &store_path, &wal_path)?
-    };
-    // A log that never got its first batch belongs to a founding that was cut short.
-    let (wal, logs) = if logs.is_empty() {
-        drop(wal);
-        clear_log(&disk, &wal_path)?;
-        found(&disk, &config, &store_path, &wal_path)?
-    } else {
-        (wal, logs)
-    };
-    let store = Store::open(disk, &store_path, config.store)?;
-    recover(config, store, wal, logs, lock)
-}
-
-fn found(
-    disk: &Arc<dyn Disk>,
-    config: &BootConfig,
-    store_path: &Path,
-    wal_path: &Path,
-) -> Result<(Wal, BTreeMap<GroupId, GroupLog>), BootError> {
-    let core = &config.core;
-    let (members, groups, birth) = match &config.founding {
-        Founding::New { members, groups } => {
-            (members.clone(), groups.clone(), (BOOT_INDEX, BOOT_TERM))
-        }
-        Founding::Join => (Vec::new(), Vec::new(), (LogIndex::ZERO, Term::ZERO)),
-        Founding::Never => return Err(BootError::NoData { path: store_path.to_path_buf() }),
-    };
-    if disk.exists(store_path)? {
-        check_at_birth(disk, config, store_path, wal_path)?;
-        // A log that a killed process has removed must not come back without its store.
-        disk.create_dir_all(wal_path)?;
-        disk.sync_dir(wal_path)?;
-        disk.unlink(store_path)?;
-        disk.sync_dir(store_path.parent().expect("the store is in a directory"))?;
+    // Any other WAL has lost its store, or is another member's.
+    let is_vacant = !Wal::exists(&**disk, &wal_path)?
+        || bootstrap::is_leftover_wal(disk, &config.data_dir, &wal_path)?;
+    match is_vacant && !matches!(config.founding, Founding::Never) {
+        true => Ok(None),
+        false => Err(BootError::NoData { path: store_path }),
     }
-    let groups: std::collections::BTreeSet<GroupId> =
-        groups.into_iter().chain([GroupId::ROOT]).collect();
-    let identity =
-        StoreIdentity { cluster: core.cluster, node: core.node, incarnation: core.incarnation };
-    let store = Store::create(disk.clone(), store_path, identity, config.store)?;
-    let opened = groups.iter().map(|&group| Keyspace::open(group, &store));
-    let mut keyspaces = opened.collect::<Result<Vec<_>, _>>()?;
-    found_store(&store, &mut keyspaces, birth, members, &BTreeMap::new(), &BTreeMap::new())?;
-    drop((keyspaces, store));
-    let identity =
-        WalIdentity { cluster: core.cluster, node: core.node, incarnation: core.incarnation };
-    let short = config.wal.segment_bytes.min(FIRST_SEGMENT_BYTES);
-    let short = WalOptions { segment_bytes: short, ..config.wal };
-    let mut wal = Wal::create(disk.clone(), wal_path, identity, short)?;
-    found_logs(&mut wal, groups, birth)?;
-    drop(wal);
-    Ok(Wal::open(disk.clone(), wal_path, config.wal)?)
-}
-
-/// Whether a store without a log is what a founding left half-made, and of this very member.
-fn check_at_birth(
-    disk: &Arc<dyn Disk>,
-    config: &BootConfig,
-    store_path: &Path,
-    wal_path: &Path,
-) -> Result<(), BootError> {
-    let store = Store::open(disk.clone(), store_path, config.store)?;
-    let identity = store.identity();
-    check_owner(config, store_path, identity.cluster, identity.node)?;
-    for bytes in store.group_metas().values() {
-        let meta = GroupMeta::decode(bytes, store_path)?;
-        if meta.installed != (meta.applied, meta.term) || meta.applied > BOOT_INDEX {
-            return Err(BootError::LogMissing { path: wal_path.to_path_buf() });
-        }
-    }
-    Ok(())
 }
 
 fn check_owner(
@@ -303,14 +270,6 @@ fn check_owner(
         return Err(BootError::OtherMember { path, expected: core.node, found: node });
     }
     Ok(())
-}
-
-/// Removes a log that was left half-made.
-pub(super) fn clear_log(disk: &Arc<dyn Disk>, wal_path: &Path) -> Result<(), StorageError> {
-    for name in disk.list(wal_path)? {
-        disk.unlink(&wal_path.join(name))?;
-    }
-    disk.sync_dir(wal_path)
 }
 
 /// The first batch of a log: every group begins at its birth point.
@@ -366,85 +325,143 @@ pub(super) fn restoring_path(store_path: &Path) -> PathBuf {
     store_path.with_file_name("db.restoring")
 }
 
-fn recover(
-    mut config: BootConfig,
-    store: Store,
-    mut wal: Wal,
-    mut logs: BTreeMap<GroupId, GroupLog>,
-    lock: Box<dyn crate::io::DiskLock>,
-) -> Result<Engine, BootError> {
-    let (ours, theirs) = (store.identity(), *wal.identity());
-    let path = config.store_path();
-    check_owner(&config, &path, ours.cluster, ours.node)?;
-    check_owner(&config, &config.wal_path(), theirs.cluster, theirs.node)?;
-    if ours.incarnation != theirs.incarnation {
-        return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
-    }
-    config.core.incarnation = ours.incarnation;
-    let applier = Applier::open(
-        store.clone(),
-        path,
-        config.core.origin,
-        config.checkpoint,
-        config.store.cache_bytes as u64,
-    )?;
-    let groups: Vec<GroupId> = applier.groups().collect();
-    // A crash in the middle of the first checkpoint leaves no group; founding is then repeated
-    // because there is no log. Here there is one.
-    if !groups.contains(&GroupId::ROOT) {
-        return Err(BootError::StoreEmpty { path: config.store_path() });
-    }
-    let mut amends = Vec::new();
-    let mut starts = Vec::new();
-    for group in groups {
-        let meta = applier.meta(group).expect("the applier named it").clone();
-        let mut log = match logs.remove(&group) {
-            Some(log) => log,
-            // A checkpoint holds it, newly born or as it was fetched, from before anything of its
-            // log was synced: nothing has been promised for it, no vote and no acknowledgement.
-            None if meta.is_as_installed() => {
-                let (hard, (index, term)) = (HardState::default(), meta.installed);
-                amends.push(Record::HardState { group, hard });
-                amends.push(Record::LogStart { group, index, term });
-                GroupLog { start: meta.installed, last: index, ..GroupLog::default() }
-            }
-            None => return Err(BootError::GroupMissing { group }),
-        };
-        reconcile(group, &meta, &mut log, &mut amends)?;
-        let boot = raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
-        starts.push(GroupStart { group, boot, state: applier.boot_batch(group)? });
-    }
-    let log_starts_amended =
-        amends.iter().filter(|record| matches!(record, Record::LogStart { .. })).count() as u64;
-    if !amends.is_empty() {
-        wal.write(&Batch { records: amends })?;
-        wal.sync()?;
-    }
-    // Logs of groups that no checkpoint holds: not yet, or no longer. One that was trimmed was in
-    // a checkpoint before, so this store is not the one that goes with it.
-    let root = applier.root();
-    for (&group, log) in &logs {
-        let has_moved = root.catalogue.placement(group).is_some_and(|it| {
-            // One that begins later is of a replica that has come back since.
-            it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
-        });
-        if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
-            let applied = LogIndex::ZERO;
-            return Err(BootError::Gap { group, applied, log_start: log.start.0 });
+/// How a member will be recovered from a store and a WAL that have passed all checks.
+struct Recovery {
+    wal: Scan,
+    /// The replicas of the groups in the store.
+    replicas: Vec<(GroupId, raft::Boot)>,
+    /// The logs of groups that no checkpoint holds: not yet, or no longer.
+    orphans: BTreeMap<GroupId, GroupLog>,
+    /// What a crash has kept from being written to the WAL.
+    amends: Vec<Record>,
+}
+
+impl Recovery {
+    /// Only reads.
+    fn plan(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<Recovery, BootError> {
+        let (path, wal_path) = (config.store_path(), config.wal_path());
+        let store = Store::open_to_read(disk.clone(), &path, config.store)?;
+        let ours = store.identity();
+        check_owner(config, &path, ours.cluster, ours.node)?;
+        if !Wal::exists(&**disk, &wal_path)? {
+            return Err(BootError::LogMissing { path: wal_path });
         }
+        let (wal, mut logs) = Wal::scan(disk.clone(), &wal_path, config.wal)?;
+        let theirs = *wal.identity();
+        check_owner(config, &wal_path, theirs.cluster, theirs.node)?;
+        if ours.incarnation != theirs.incarnation {
+            return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
+        }
+        // The store gets its name only after its first checkpoint and the WAL's first batch.
+        if logs.is_empty() {
+            return Err(BootError::LogMissing { path: wal_path });
+        }
+        let metas = store.group_metas();
+        if !metas.contains_key(&GroupId::ROOT) {
+            return Err(BootError::StoreEmpty { path });
+        }
+        let mut amends = Vec::new();
+        let mut replicas = Vec::new();
+        for (group, bytes) in metas {
+            let meta = GroupMeta::decode(&bytes, &path)?;
+            let mut log = match logs.remove(&group) {
+                Some(log) => log,
+                // A checkpoint holds it, newly born or as it was fetched, from before anything of its
+                // log was synced: nothing has been promised for it, no vote and no acknowledgement.
+                None if meta.is_as_installed() => {
+                    let (hard, (index, term)) = (HardState::default(), meta.installed);
+                    amends.push(Record::HardState { group, hard });
+                    amends.push(Record::LogStart { group, index, term });
+                    GroupLog { start: meta.installed, last: index, ..GroupLog::default() }
+                }
+                None => return Err(BootError::GroupMissing { group }),
+            };
+            reconcile(group, &meta, &mut log, &mut amends)?;
+            let boot = raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
+            replicas.push((group, boot));
+        }
+        // Logs of groups that no checkpoint holds: not yet, or no longer. One that was trimmed was in
+        // a checkpoint before, so this store is not the one that goes with it.
+        let root = RootState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
+        for (&group, log) in &logs {
+            let has_moved = root.catalogue.placement(group).is_some_and(|it| {
+                // One that begins later is of a replica that has come back since.
+                it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
+            });
+            if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
+                let applied = LogIndex::ZERO;
+                return Err(BootError::Gap { group, applied, log_start: log.start.0 });
+            }
+        }
+        Ok(Recovery { wal, replicas, orphans: logs, amends })
     }
-    let orphans = logs.into_iter().map(|(group, log)| (group, logged(log))).collect();
-    let mut core = Core::new(config.core, starts, root, orphans);
-    core.counters.log_starts_amended = log_starts_amended;
-    let snapshots = SnapshotServer::new(config.chunk_bytes);
-    let installer = Installer::new(store.clone());
-    Ok(Engine {
-        core,
-        log: LogLane::new(wal),
-        state: StateLane::new(applier),
-        store: StoreLane::new(snapshots, installer),
-        lock,
-    })
+
+    fn run(
+        self,
+        disk: Arc<dyn Disk>,
+        mut config: BootConfig,
+        lock: Box<dyn DiskLock>,
+    ) -> Result<Engine, BootError> {
+        let Recovery { wal, replicas, orphans, amends } = self;
+        let path = config.store_path();
+        // A bootstrap or restore may have been killed right after it renamed the store. If a power
+        // failure undid that rename, a member that has run would look like an unfinished one.
+        disk.sync_dir(path.parent().expect("the store is in a directory"))?;
+        let store = Store::open(disk.clone(), &path, config.store)?;
+        config.core.incarnation = store.identity().incarnation;
+        // Before the WAL is touched: this reads pages, which may be damaged.
+        let applier = Applier::open(
+            store.clone(),
+            path,
+            config.core.origin,
+            config.checkpoint,
+            config.store.cache_bytes as u64,
+        )?;
+        let mut starts = Vec::new();
+        for (group, boot) in replicas {
+            starts.push(GroupStart { group, boot, state: applier.boot_batch(group)? });
+        }
+        if let Some(tail) = wal.torn_tail() {
+            tracing::warn!(
+                file = %tail.path.display(),
+                offset = tail.offset,
+                bytes = tail.bytes,
+                "discarding an invalid tail of the WAL: expected after a power failure; otherwise \
+                 the disk has damaged writes that may have been acknowledged"
+            );
+        }
+        let mut wal = wal.open()?;
+        let log_starts_amended =
+            amends.iter().filter(|record| matches!(record, Record::LogStart { .. })).count() as u64;
+        if !amends.is_empty() {
+            wal.write(&Batch { records: amends })?;
+            wal.sync()?;
+        }
+        record_wal_dir(&*disk, &config)?;
+        let orphans = orphans.into_iter().map(|(group, log)| (group, logged(log))).collect();
+        let mut core = Core::new(config.core, starts, applier.root(), orphans);
+        core.counters.log_starts_amended = log_starts_amended;
+        let snapshots = SnapshotServer::new(config.chunk_bytes);
+        let installer = Installer::new(store.clone());
+        Ok(Engine {
+            core,
+            log: LogLane::new(wal),
+            state: StateLane::new(applier),
+            store: StoreLane::new(snapshots, installer),
+            lock,
+        })
+    }
+}
+
+/// Records `--wal-dir`, so that a later start with another value can say where the WAL is.
+fn record_wal_dir(disk: &dyn Disk, config: &BootConfig) -> Result<(), StorageError> {
+    let absolute = config.wal_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
+    let path = config.data_dir.join(WAL_DIR_FILE);
+    match side_file::set(disk, &path, absolute.as_deref().and_then(Path::to_str)) {
+        // A member must be able to start on a full disk, so that data can be deleted.
+        Err(error) if error.is_no_space() => Ok(()),
+        result => result,
+    }
 }
 
 /// A replica as far as its log says what it is.

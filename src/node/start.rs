@@ -8,6 +8,7 @@
 use super::boot::{self, BootConfig, BootError};
 use super::clean_shutdown::Marker;
 use super::handle::RequestLimits;
+use super::initial_state;
 use super::shared::{Ended, Observer, Shared};
 use super::shell::{self, Running};
 use super::streams::Streams;
@@ -79,11 +80,15 @@ async fn opening(
         store = %store.display(),
         "opened the data directory"
     );
+    let fingerprint = initial_state::load_or_compute(&*io.disk, &data_dir, &member.state.applier)
+        .map_err(|error| OpenError::Boot(error.into()))?;
+    let server_version =
+        fingerprint.map_or(QUORATE_VERSION.to_string(), |it| it.append_to(QUORATE_VERSION));
     let local = LocalIdentity {
         cluster,
         node,
         incarnation: member.core.config().incarnation,
-        server_version: QUORATE_VERSION.to_string(),
+        server_version,
         peer_urls: config.peer_urls,
     };
     member.state.bounds.save_entries = config.checkpoint_entries.max(1);

@@ -18,6 +18,7 @@
 use super::boot::{BootConfig, BootError, Founding, boot};
 use super::engine::Engine;
 use crate::io::Disk;
+use crate::multiraft::Applier;
 use crate::types::{GroupId, HardState};
 use crate::wal::{Batch, Record};
 use std::sync::Arc;
@@ -72,6 +73,7 @@ pub fn stand_alone(disk: Arc<dyn Disk>, config: BootConfig, tail: Tail) -> Resul
         return Err(BootError::NotAMember { path, node });
     }
     // A configuration change in the tail may have had its say: this one is the last.
+    log_dropped_keyspaces(&member.state.applier);
     let starts = member.state.applier.stand_alone(node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;
     member.state.applier.finish_checkpoint(&done)?;
@@ -87,4 +89,23 @@ pub fn stand_alone(disk: Arc<dyn Disk>, config: BootConfig, tail: Tail) -> Resul
     member.log.wal.write(&Batch { records })?;
     member.log.wal.sync()?;
     Ok(())
+}
+
+/// Logs each keyspace that this member has no replica of: its data is lost with the other members.
+fn log_dropped_keyspaces(applier: &Applier) {
+    let root = applier.root();
+    for (&group, listed) in &root.catalogue.groups {
+        if applier.meta(group).is_some_and(|meta| !meta.is_empty()) {
+            continue;
+        }
+        let holders = root.members.values().filter(|member| listed.is_on(member.id));
+        let holders: Vec<String> =
+            holders.map(|member| format!("{} ({})", member.id, member.name)).collect();
+        tracing::warn!(
+            keyspace = listed.keyspace.name,
+            "replicas-on" = holders.join(", "),
+            "--force-new-cluster drops a keyspace: this member has no replica of it; restore it \
+             from a backup"
+        );
+    }
 }

@@ -118,6 +118,10 @@ impl Net for PeerNet {
             Ok(connection(stream, addr))
         })
     }
+
+    fn resolve(&self, host: String) -> BoxFuture<io::Result<Vec<std::net::IpAddr>>> {
+        crate::io::tokio_backend::TokioNet.resolve(host)
+    }
 }
 
 /// What the other end's certificate must cover.

@@ -232,6 +232,14 @@ async fn greet(
         ctx.book().pin(peer.id, reply.hello.directory);
     }
     let (by, refusal) = match (verdict, reply.verdict) {
+        // A wiped member of a restored cluster also has another initial state, but it must learn
+        // that it was wiped or removed.
+        (
+            Verdict::Refuse(Refusal::InitialStateMismatch { .. }),
+            Verdict::Refuse(
+                refusal @ (Refusal::IncarnationMismatch { .. } | Refusal::RemovedMember { .. }),
+            ),
+        ) => (RefusedBy::Peer, refusal),
         (Verdict::Refuse(refusal), _) => (RefusedBy::Us, refusal),
         // It will look for us at our address, and then take us.
         (Verdict::Accept, Verdict::Refuse(Refusal::NotMet { .. })) => {

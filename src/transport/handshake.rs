@@ -70,6 +70,38 @@ impl fmt::Display for Mark {
     }
 }
 
+/// Identifies the state that a member's Raft logs start from (`node::initial_state`).
+///
+/// It travels as build metadata of the server version, `0.1.0+state.0123456789abcdef`, which
+/// releases that do not know it ignore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fingerprint(pub u64);
+
+impl Fingerprint {
+    const IN_VERSION: &str = "+state.";
+
+    /// Reads what `Display` writes.
+    pub fn parse(text: &str) -> Option<Fingerprint> {
+        u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(Fingerprint)
+    }
+
+    /// The fingerprint in a peer's server version, if it has one.
+    pub fn in_version(server_version: &str) -> Option<Fingerprint> {
+        Fingerprint::parse(server_version.split_once(Fingerprint::IN_VERSION)?.1)
+    }
+
+    /// `version` with this fingerprint appended.
+    pub fn append_to(self, version: &str) -> String {
+        format!("{version}{}{self}", Fingerprint::IN_VERSION)
+    }
+}
+
+impl fmt::Display for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
 /// What the speaker shows to know, for this stream alone. 0 is nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Proofs {
@@ -206,6 +238,14 @@ pub enum Refusal {
     /// A member that has published nothing has to be met at its own address first.
     #[error("member {id} is new and was not met at its own address yet")]
     NotMet { id: NodeId },
+    /// The same cluster ID, but the two members did not start from the same data.
+    #[error(
+        "initial state mismatch: member {id} started from other data than this member (local \
+         {local}, remote {remote}): they were restored from different snapshots or with different \
+         --bump-revision, or one started empty; restore every member from the same file with the \
+         same flags"
+    )]
+    InitialStateMismatch { id: NodeId, local: Fingerprint, remote: Fingerprint },
 }
 
 /// What needs no proof to be refused: whatever else does not match follows from the cluster's id, and
@@ -256,10 +296,18 @@ fn judge_side(
             (_, Some(secret)) if !shows(secret, Known::Own, hello.proofs.own) => {
                 Refusal::Unproven { id }
             }
+            _ if let Some(mismatch) = initial_state_mismatch(local, hello) => mismatch,
             (None, _) if side == Side::Dialer => Refusal::NotMet { id },
             _ => return Verdict::Accept,
         }
     })
+}
+
+/// A member without a fingerprint matches every other.
+fn initial_state_mismatch(local: &LocalIdentity, hello: &Hello) -> Option<Refusal> {
+    let local = Fingerprint::in_version(&local.server_version)?;
+    let remote = Fingerprint::in_version(&hello.server_version)?;
+    (local != remote).then_some(Refusal::InitialStateMismatch { id: hello.from, local, remote })
 }
 
 /// The dialer's side: the reply must come from whom was dialed, and be about the number that was
@@ -340,7 +388,8 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
                 (7, vec![id.0, expected.0, found.0])
             }
             Refusal::Unproven { id } => (8, vec![id.0]),
-            Refusal::NotMet { id } => (9, vec![id.0]),
+            // The mismatch needs no tag of its own: the dialer finds it in the hello of this reply.
+            Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
         },
     };
     out.put_u8(tag);
@@ -507,6 +556,30 @@ mod tests {
         assert!(mismatch(judge_reply(&local(), &book, PEER, NONCE, &reply(Incarnation(5)))));
         book.add(PEER, Some(Incarnation(5)));
         assert_eq!(judged(&book, &wiped), Verdict::Accept, "what is published wins");
+    }
+
+    #[test]
+    fn members_with_different_initial_states_refuse_each_other() {
+        let (a, b) = (Fingerprint(0xa), Fingerprint(0xb));
+        let version = |state: Option<Fingerprint>| {
+            state.map_or("0.1.0".to_string(), |state| state.append_to("0.1.0"))
+        };
+        let verdicts = |ours, theirs| {
+            let local = LocalIdentity { server_version: version(ours), ..local() };
+            let from =
+                |side| Hello { server_version: version(theirs), ..said(side, PEER, DIR, false) };
+            let reply = HelloReply { hello: from(Side::Acceptor), verdict: Verdict::Accept };
+            let book = book(PEER, Some(DIR));
+            [
+                judge(&local, &book, &from(Side::Dialer), NONCE),
+                judge_reply(&local, &book, PEER, NONCE, &reply),
+            ]
+        };
+        let refused = Refusal::InitialStateMismatch { id: PEER, local: a, remote: b };
+        assert_eq!(verdicts(Some(a), Some(b)), [(); 2].map(|()| Verdict::Refuse(refused.clone())));
+        for (ours, theirs) in [(Some(a), Some(a)), (Some(a), None), (None, Some(b))] {
+            assert_eq!(verdicts(ours, theirs), [Verdict::Accept, Verdict::Accept]);
+        }
     }
 
     #[test]

@@ -39,6 +39,7 @@ mod recipes;
 mod recovery;
 mod semantics;
 mod space;
+mod startup;
 mod store_corpus;
 mod switch;
 mod tls;

@@ -1,51 +1,72 @@
-//! `quorateutl verify`: every page of a store and every record of its log, read and checked.
+//! `quorateutl verify`: the server's verdict on a data directory, then every page of its store and
+//! every record of its WAL, read and checked. Nothing is changed.
 
 use crate::Exit;
-use quorate::bbolt;
+use quorate::backup;
 use quorate::btree::{Store, StoreOptions, VerifyReport};
-use quorate::io::{Disk, OpenMode};
+use quorate::io::Disk;
 use quorate::mvcc::Keyspace;
-use quorate::types::StorageError;
-use quorate::types::limits::CACHE_BYTES_DEFAULT;
-use quorate::wal::Wal;
+use quorate::node::{BootConfig, CoreConfig, Founding, boot};
+use quorate::startup::{self, Action, Location};
+use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Locked as a server would lock it: what another process writes meanwhile would look damaged.
 pub fn verify(
     disk: Arc<dyn Disk>,
     data_dir: &Path,
     wal_dir: Option<&Path>,
-) -> Result<Exit, StorageError> {
-    let path = data_dir.join("member/snap/db");
-    if !disk.exists(&path)? {
-        return Ok(Exit::fail(1, format!("Error: there is no store at {}\n", path.display())));
-    }
-    let mut head = [0; 24];
-    disk.open(&path, OpenMode::Read)?.read_at(&mut head, 0)?;
-    if bbolt::is_bbolt(&head) {
-        let path = path.display();
-        return Ok(Exit::fail(
-            1,
-            format!("Error: {path} is etcd's: quorateutl snapshot status {path} reads all of it\n"),
-        ));
-    }
-    let _lock = disk.lock(&data_dir.join("member/lock"))?;
-    let store =
-        Store::open(disk.clone(), &path, StoreOptions { cache_bytes: CACHE_BYTES_DEFAULT })?;
-    let mut exit = told(&path, &store.verify()?);
-    let log = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
-    if exit.code == 0 {
-        for group in store.group_metas().into_keys() {
-            Keyspace::open(group, &store)?.verify()?;
+) -> Result<Exit, Box<dyn Error>> {
+    let (data_dir, wal_dir) = (data_dir.to_path_buf(), wal_dir.map(Path::to_path_buf));
+    let location = Location { data_dir, wal_dir, fallback_data_dir: None };
+    let path = location.data_dir.join("member/snap/db");
+    match startup::plan(&disk, &location)?.action {
+        Action::Serve => verify_member(&disk, location),
+        Action::TakeOver => verify_etcd(&disk, &path),
+        Action::ResumeTakeover => {
+            verify_etcd(&disk, &location.data_dir.join(startup::CONVERTING).join("snap/db"))
         }
-        let found = match wal_dir.is_some() || Wal::exists(&*disk, &log)? {
-            true => format!("{} segments", Wal::verify(&*disk, &log)?),
-            false => "no log is here, and none was read; see --wal-dir".to_string(),
-        };
-        exit.out.insert_str(0, &format!("{}: {found}\n", log.display()));
+        _ => Err(format!("there is no store at {}", path.display()).into()),
     }
+}
+
+fn verify_etcd(disk: &Arc<dyn Disk>, path: &Path) -> Result<Exit, Box<dyn Error>> {
+    let status = backup::open(disk, path)?.status()?;
+    Ok(Exit::print(format!(
+        "{}: etcd's database at revision {}; a start takes it over\nno damage found\n",
+        path.display(),
+        status.revision
+    )))
+}
+
+fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<dyn Error>> {
+    // What another process writes meanwhile would look damaged.
+    let _lock = boot::lock_existing(&**disk, &location.data_dir)?;
+    let path = location.data_dir.join("member/snap/db");
+    let store = Store::open_to_read(disk.clone(), &path, StoreOptions::default())?;
+    let mut exit = told(&path, &store.verify()?);
+    if exit.code != 0 {
+        return Ok(exit);
+    }
+    for group in store.group_metas().into_keys() {
+        Keyspace::open(group, &store)?.verify()?;
+    }
+    let member = store.identity();
+    let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
+    let mut config = BootConfig::new(location.data_dir, core, Founding::Never);
+    config.wal_dir = location.wal_dir;
+    let wal = boot::check(disk, &config)?;
+    let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
+    if let Some(tail) = wal.torn_tail {
+        writeln!(
+            text,
+            "Warning: a start discards an invalid tail of the WAL, {tail}: expected after a power \
+             failure; otherwise the disk has damaged writes that may have been acknowledged"
+        )?;
+        exit.out = exit.out.replace("no damage found", "no other damage found");
+    }
+    exit.out.insert_str(0, &text);
     Ok(exit)
 }
 
@@ -73,24 +94,9 @@ fn told(path: &Path, report: &VerifyReport) -> Exit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::btree::StoreIdentity;
-    use quorate::io::MemDisk;
-    use quorate::types::{ClusterId, Incarnation, NodeId};
 
     #[test]
-    fn a_store_is_checked() {
-        let disk: Arc<dyn Disk> = Arc::new(MemDisk::new(1));
-        let dir = Path::new("/data");
-        disk.create_dir_all(&dir.join("member/snap")).expect("an empty disk takes a directory");
-        let exit = verify(disk.clone(), dir, None).expect("the disk works");
-        assert!(exit.err.contains("there is no store at /data/member/snap/db"), "{}", exit.err);
-        let identity =
-            StoreIdentity { cluster: ClusterId(1), node: NodeId(2), incarnation: Incarnation(3) };
-        let options = StoreOptions { cache_bytes: CACHE_BYTES_DEFAULT };
-        let store = Store::create(disk.clone(), &dir.join("member/snap/db"), identity, options);
-        drop(store.expect("an empty disk takes a store"));
-        let exit = verify(disk, dir, None).expect("the disk works");
-        assert_eq!((exit.code, exit.out.lines().last()), (0, Some("no damage found")));
+    fn problems_of_the_store_are_listed() {
         let mut report = VerifyReport { problem_count: 1, ..VerifyReport::default() };
         report.problems = vec![quorate::btree::Problem { offset: 7, what: "torn".to_string() }];
         let exit = told(Path::new("db"), &report);

@@ -1,7 +1,7 @@
 //! Names, directories and locks of a `MemDisk`: its `Disk` side.
 
 use super::file::MemFile;
-use super::{DirChange, FaultOp, Inode, MemDisk, crash, normal};
+use super::{DirChange, FaultOp, Inode, MemDisk, State, crash, normal};
 use crate::io::disk::{Disk, DiskLock, File, OpenMode};
 use crate::types::StorageError;
 use std::io;
@@ -94,6 +94,10 @@ impl Disk for MemDisk {
         if let Some(kind) = state.fault(FaultOp::Rename, &from_name) {
             return Err(StorageError::io("rename", from, kind.error()));
         }
+        if state.dirs.contains(&from_name) {
+            permit.answer("rename", from)?;
+            return state.rename_dir(&from_name, &to_name);
+        }
         let inode = *state.names.get(&from_name).ok_or_else(|| not_found("rename", from))?;
         if !to_name.parent().is_some_and(|dir| state.dirs.contains(dir)) {
             return Err(not_found("rename", to));
@@ -180,6 +184,36 @@ impl Disk for MemDisk {
             None => FREE_BYTES_UNBOUNDED,
             Some(capacity) => capacity.saturating_sub(state.used_bytes()),
         })
+    }
+}
+
+impl State {
+    /// Atomic, and durable at once like the creation of a directory. Changes of the names inside it
+    /// that were not synced stay so.
+    fn rename_dir(&mut self, from: &Path, to: &Path) -> Result<(), StorageError> {
+        if !to.parent().is_some_and(|dir| self.dirs.contains(dir)) {
+            return Err(not_found("rename", to));
+        }
+        let is_taken = self.names.keys().any(|name| name.starts_with(to))
+            || self.dirs.iter().any(|dir| dir.parent() == Some(to));
+        if is_taken {
+            return Err(StorageError::io("rename", from, io::ErrorKind::DirectoryNotEmpty.into()));
+        }
+        let moved = |path: &Path| match path.strip_prefix(from) {
+            Ok(inside) => normal(&to.join(inside)),
+            Err(_) => path.to_path_buf(),
+        };
+        for names in [&mut self.names, &mut self.durable_names] {
+            *names = names.iter().map(|(path, inode)| (moved(path), *inode)).collect();
+        }
+        self.dirs = self.dirs.iter().map(|dir| moved(dir)).collect();
+        for op in &mut self.dir_ops {
+            match &mut op.change {
+                DirChange::Link { path, .. } | DirChange::Unlink { path } => *path = moved(path),
+                DirChange::Rename { from, to, .. } => (*from, *to) = (moved(from), moved(to)),
+            }
+        }
+        Ok(())
     }
 }
 

@@ -2,10 +2,10 @@
 //! and a name that cannot be resolved yet is asked for again: at a machine's start the network may
 //! come up later than the member.
 
-use quorate::io::Io;
-use quorate::types::url::Url;
+use crate::io::Io;
+use crate::types::url::Url;
+use core::net::{IpAddr, Ipv4Addr};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 use std::time::Duration;
 
 /// How long names are asked for, and the time between two attempts.
@@ -19,23 +19,25 @@ pub struct Names {
 }
 
 impl Names {
-    /// Looks the URLs' hosts up. Blocks the thread: for a member that has not started yet.
-    pub async fn learn(&mut self, urls: impl IntoIterator<Item = &Url>, io: &Io) {
-        let mut open: Vec<&Url> = urls.into_iter().filter(|url| !self.knows(url)).collect();
+    /// Looks the URLs' hosts up.
+    pub async fn learn(&mut self, urls: Vec<&Url>, io: &Io) {
+        let mut open = urls;
+        open.retain(|url| !self.knows(url));
         let until = io.clock.now() + PATIENCE;
         while !open.is_empty() {
             let mut failure = None;
-            open.retain(|url| match (url.host(), url.port()).to_socket_addrs() {
-                Ok(found) => {
-                    let found = found.map(|address| address.ip().to_canonical()).collect();
-                    self.known.insert(url.host().to_string(), found);
-                    false
+            for url in std::mem::take(&mut open) {
+                match io.net.resolve(url.host().to_string()).await {
+                    Ok(found) => {
+                        let found = found.iter().map(IpAddr::to_canonical).collect();
+                        self.known.insert(url.host().to_string(), found);
+                    }
+                    Err(error) => {
+                        failure = Some((url.to_string(), error));
+                        open.push(url);
+                    }
                 }
-                Err(error) => {
-                    failure = Some((url.to_string(), error));
-                    true
-                }
-            });
+            }
             let Some((url, error)) = failure else { return };
             if io.clock.now() >= until {
                 tracing::warn!(url, %error, "failed to resolve URL Host; it is compared as text");

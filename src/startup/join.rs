@@ -5,25 +5,36 @@
 //! `--initial-cluster` with the same URLs, and nobody else. Each refusal is one line that says
 //! what to do. Nothing is written before all of them have passed.
 
-use super::config::{Config, InitialMember, joined};
 use super::identity::urls_of;
 use super::names::Names;
-use quorate::io::Io;
-use quorate::transport::handshake::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
-use quorate::transport::roster::{self, Roster};
-use quorate::types::url::Url;
-use quorate::types::{ClusterId, Member, NodeId};
+use super::options::{ClusterOptions, InitialMember, joined};
+use crate::io::Io;
+use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::transport::roster::{self, Roster};
+use crate::types::url::Url;
+use crate::types::{ClusterId, Member, NodeId};
 use std::time::Duration;
 
 /// A member that was asked may not have applied the addition yet: looks, and the time between two.
 const LOOKS: u32 = 5;
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
-/// Which cluster this is, and which of its members the configuration names.
-pub async fn place(config: &Config, io: &Io) -> Result<(ClusterId, NodeId), String> {
-    let me = config.own_entry().map_err(|error| error.to_string())?;
-    let others = config.initial_cluster.iter().filter(|member| member.name != me.name);
-    let mut urls: Vec<&Url> = others.flat_map(|member| &member.peer_urls).collect();
+/// A joining member's place in the running cluster.
+pub(super) struct Place {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    /// Of the cluster's initial state, if the member that answered knows it.
+    pub fingerprint: Option<Fingerprint>,
+}
+
+/// Asks the other members which cluster this is, and which of its members the options describe.
+pub(super) async fn find_place(
+    io: &Io,
+    config: &ClusterOptions,
+    learners_max: usize,
+) -> Result<Place, String> {
+    let me = config.own_entry()?;
+    let mut urls = config.other_peer_urls();
     urls.sort();
     let mut names = Names::default();
     let mut failures = Vec::new();
@@ -40,10 +51,14 @@ pub async fn place(config: &Config, io: &Io) -> Result<(ClusterId, NodeId), Stri
                 }
                 Ok(roster) => {
                     let rows: Vec<Url> = roster.members.iter().flat_map(urls_of).collect();
-                    let entries = config.initial_cluster.iter().flat_map(|m| &m.peer_urls);
-                    names.learn(rows.iter().chain(entries), io).await;
-                    match assign(config, me, &roster, &names) {
-                        Ok(node) => return Ok((roster.cluster, node)),
+                    let mut all = config.other_peer_urls();
+                    all.extend(me.peer_urls.iter().chain(&rows));
+                    names.learn(all, io).await;
+                    match assign(config, learners_max, me, &roster, &names) {
+                        Ok(node) => {
+                            let fingerprint = Fingerprint::in_version(&roster.server_version);
+                            return Ok(Place { cluster: roster.cluster, node, fingerprint });
+                        }
                         Err(why) => {
                             refusal = Some(why);
                             answered.push(url);
@@ -73,7 +88,8 @@ pub async fn place(config: &Config, io: &Io) -> Result<(ClusterId, NodeId), Stri
 
 /// This member's id in the cluster, if the configuration describes that cluster.
 fn assign(
-    config: &Config,
+    config: &ClusterOptions,
+    learners_max: usize,
     me: &InitialMember,
     roster: &Roster,
     names: &Names,
@@ -132,11 +148,11 @@ fn assign(
         }
     }
     let learners = roster.members.iter().filter(|row| row.is_learner).count();
-    if learners > config.learners_max {
+    if learners > learners_max {
         return Err(format!(
             "membership: too many learner members in cluster: it has {learners}, --max-learners is \
              {}: give every member the same --max-learners",
-            config.learners_max
+            learners_max
         ));
     }
     let own = own.expect("as many members as entries, and each has its own");
@@ -157,7 +173,7 @@ fn shown(row: &Member) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::config;
+    use crate::startup::ClusterState;
 
     const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -181,9 +197,19 @@ mod tests {
     }
 
     fn assigned(cluster: &str, roster: &Roster) -> Result<NodeId, String> {
-        let args = ["--name=c", "--initial-cluster-state=existing", "--initial-cluster", cluster];
-        let config = config(&args).expect("a valid configuration");
-        assign(&config, config.own_entry().expect("named"), roster, &Names::default())
+        let entry = |entry: &str| {
+            let (name, url) = entry.split_once('=').expect("name=URL");
+            InitialMember { name: name.into(), peer_urls: vec![Url::parse(url).expect("a URL")] }
+        };
+        let config = ClusterOptions {
+            name: "c".into(),
+            advertise_peer_urls: Vec::new(),
+            initial_cluster: cluster.split(',').map(entry).collect(),
+            token: String::new(),
+            state: ClusterState::Existing,
+            uses_discovery: false,
+        };
+        assign(&config, 1, config.own_entry().expect("named"), roster, &Names::default())
     }
 
     const ALL: &str = "a=http://localhost:1,other=http://10.0.0.2:2,c=http://10.0.0.3:3";

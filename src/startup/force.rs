@@ -1,0 +1,84 @@
+//! `--force-new-cluster`: one member's data becomes a cluster of one, because the other members are
+//! permanently lost.
+//!
+//! The flag is easily left in a unit file, and it is dangerous: the members that it removes would go
+//! on as the same cluster if they still had a quorum. So it does nothing if this member is already
+//! the only one, or if any other member answers. The member then starts as it would without it.
+
+use super::StartError;
+use crate::io::{Io, TaskKind};
+use crate::node::survivor::{self, Tail};
+use crate::node::{BootConfig, BootError, boot};
+use crate::transport::roster;
+use crate::types::url::Url;
+use crate::types::{ClusterId, Member};
+use std::collections::BTreeSet;
+use tokio::sync::oneshot;
+
+/// Makes the member in the data directory the only one of its cluster, if no other answers. Its whole
+/// WAL is applied: an entry after its commit index may have been acknowledged, and no member is left
+/// that could know otherwise.
+pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), StartError> {
+    let failed = |error: BootError| StartError::boot(error, &config.data_dir);
+    let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref());
+    // Without data the member bootstraps or joins as it would without the flag.
+    let Some((identity, root)) = found.map_err(failed)? else { return Ok(()) };
+    // The checkpoint may lack members that were added since.
+    let replayed = survivor::caught_up(io.disk.clone(), config.clone(), Tail::Kept)
+        .map(|member| member.state.applier.root())
+        .map_err(failed)?;
+    let mut members = root.members;
+    members.extend(replayed.members.clone());
+    members.remove(&identity.node);
+    let others: Vec<Member> = members.into_values().collect();
+    if others.is_empty() {
+        tracing::info!("--force-new-cluster: this member is the only one already");
+        return Ok(());
+    }
+    let alive = reachable(io, &others, identity.cluster).await;
+    if !alive.is_empty() {
+        tracing::error!(
+            members = alive.join(", "),
+            "--force-new-cluster is ignored: other members of this cluster are alive. If the cluster \
+             has lost its quorum for good, stop them first; otherwise take the flag away"
+        );
+        return Ok(());
+    }
+    survivor::stand_alone(io.disk.clone(), config.clone(), Tail::Kept).map_err(failed)?;
+    let removed: Vec<String> = others.iter().map(describe).collect();
+    tracing::warn!(
+        "cluster-id" = %identity.cluster,
+        "local-member-id" = %identity.node,
+        removed = removed.join(", "),
+        "forcing restart member: it is the only one of its cluster from now on. Add new members \
+         with empty data directories, and take --force-new-cluster away"
+    );
+    Ok(())
+}
+
+/// The members that answer as part of `cluster`. All are asked concurrently.
+async fn reachable(io: &Io, members: &[Member], cluster: ClusterId) -> Vec<String> {
+    let mut answers = Vec::new();
+    for member in members {
+        for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
+            let (task_io, (sender, answer)) = (io.clone(), oneshot::channel());
+            let probe = async move {
+                let roster = roster::ask(&task_io, &url.address()).await;
+                let _ = sender.send(roster.is_ok_and(|roster| roster.cluster == cluster));
+            };
+            io.tasks.spawn("probe-member", TaskKind::Shared, Box::pin(probe));
+            answers.push((member, answer));
+        }
+    }
+    let mut alive = BTreeSet::new();
+    for (member, answer) in answers {
+        if answer.await == Ok(true) {
+            alive.insert(describe(member));
+        }
+    }
+    alive.into_iter().collect()
+}
+
+fn describe(member: &Member) -> String {
+    format!("{} ({})", member.id, member.name)
+}

@@ -1,0 +1,307 @@
+//! Describes what is in a data directory and a WAL directory, as the input of the decision table.
+//! It only reads: not even a lock file is created.
+
+use super::takeover;
+use crate::backup::EtcdDirectory;
+use crate::bbolt;
+use crate::btree::{self, Store, StoreIdentity, StoreOptions};
+use crate::io::{Disk, OpenMode};
+use crate::node::{boot, bootstrap};
+use crate::types::{ClusterId, NodeId, StorageError};
+use crate::wal::{Wal, WalOptions};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Where the flags say that a member's files are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    pub data_dir: PathBuf,
+    /// `None` is `member/wal` in the data directory.
+    pub wal_dir: Option<PathBuf>,
+    /// etcd's default directory, `NAME.etcd`, if `data_dir` is only our default. It is used when it
+    /// holds a member and `data_dir` does not.
+    pub fallback_data_dir: Option<PathBuf>,
+}
+
+/// Everything that the decision table looks at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Found {
+    pub data_dir: PathBuf,
+    /// A file that another process has locked. Nothing else has been read then.
+    pub locked: Option<PathBuf>,
+    pub store: StoreFile,
+    /// The directory that the flags name.
+    pub wal: WalDir,
+    /// Other places that hold a WAL: the default one, and the `--wal-dir` of the last start.
+    pub other_wals: Vec<WalDir>,
+    pub last_wal_dir: Option<PathBuf>,
+    /// etcd's files in `member/`, or else in the directory of an interrupted takeover. An error says
+    /// why they cannot be read.
+    pub etcd: Option<Result<EtcdMember, String>>,
+}
+
+/// What `member/snap` holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum StoreFile {
+    /// Nothing, or the store of an incomplete bootstrap.
+    Absent,
+    /// No store, but the snapshot files that etcd keeps next to one.
+    EtcdSnapshotsOnly,
+    /// No store, but the data directory itself looks like a `member` directory.
+    OneLevelUp,
+    /// A restore or a takeover has not completed.
+    Restoring,
+    Quorate,
+    Etcd,
+    /// Written by a later release.
+    NewerFormat(u32),
+    Damaged(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct WalDir {
+    pub path: PathBuf,
+    pub quorate: QuorateWal,
+    /// Whether there are segments of etcd's WAL.
+    pub has_etcd: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum QuorateWal {
+    Absent,
+    /// It belongs to the store. `is_ahead` if it has more batches than the WAL that the flags name.
+    Own {
+        is_ahead: bool,
+    },
+    /// An incomplete bootstrap of this data directory has created it.
+    Leftover,
+    /// It belongs to a store that is not here.
+    Foreign {
+        cluster: ClusterId,
+        node: NodeId,
+    },
+    Damaged(String),
+}
+
+/// What etcd's files say of their member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct EtcdMember {
+    /// Restored from a snapshot, and never started.
+    pub is_fresh: bool,
+    pub is_alone: bool,
+    /// The database holds every entry of the WAL.
+    pub is_applied: bool,
+}
+
+pub(super) fn inspect(
+    disk: &Arc<dyn Disk>,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<Found, StorageError> {
+    let default_wal = data_dir.join("member/wal");
+    let wal_path = wal_dir.unwrap_or(&default_wal);
+    let mut found = Found {
+        data_dir: data_dir.to_path_buf(),
+        locked: None,
+        store: StoreFile::Absent,
+        wal: WalDir { path: wal_path.to_path_buf(), quorate: QuorateWal::Absent, has_etcd: false },
+        other_wals: Vec::new(),
+        last_wal_dir: None,
+        etcd: None,
+    };
+    // Held while reading: the files of a running member would look damaged.
+    let _lock = match boot::lock_existing(&**disk, data_dir) {
+        Err(StorageError::Locked { path }) => return Ok(Found { locked: Some(path), ..found }),
+        taken => taken?,
+    };
+    found.locked = locked_by_etcd(&**disk, data_dir, wal_path)?;
+    if found.locked.is_some() {
+        return Ok(found);
+    }
+    let identity;
+    (found.store, identity) = store_file(disk, data_dir)?;
+    found.wal = wal_in(disk, data_dir, wal_path, identity)?;
+    found.last_wal_dir = boot::last_wal_dir(&**disk, data_dir)?;
+    let places = [Some(&default_wal), found.last_wal_dir.as_ref()];
+    for path in places.into_iter().flatten().filter(|path| !is_same_path(path, wal_path)) {
+        // A place that the flags no longer name may be gone or unreadable.
+        let Ok(mut other) = wal_in(disk, data_dir, path, identity) else { continue };
+        if let (QuorateWal::Own { .. }, QuorateWal::Own { is_ahead }) =
+            (&found.wal.quorate, &mut other.quorate)
+        {
+            *is_ahead = batches(disk, wal_path).is_some_and(|own| batches(disk, path) > Some(own));
+        }
+        if other.has_etcd || other.quorate != QuorateWal::Absent {
+            found.other_wals.push(other);
+        }
+    }
+    let is_interrupted = disk.exists(&data_dir.join(takeover::CONVERTING))?;
+    found.etcd = match found.store {
+        StoreFile::Etcd => Some(etcd_member(disk, &data_dir.join("member"), wal_dir)),
+        StoreFile::Absent | StoreFile::Restoring if is_interrupted => {
+            Some(etcd_member(disk, &data_dir.join(takeover::CONVERTING), wal_dir))
+        }
+        _ => None,
+    };
+    Ok(found)
+}
+
+fn is_same_path(a: &Path, b: &Path) -> bool {
+    a == b || std::path::absolute(a).is_ok_and(|a| std::path::absolute(b).is_ok_and(|b| a == b))
+}
+
+/// etcd holds a flock on its database and record locks on the WAL segments that it still needs.
+fn locked_by_etcd(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    wal_path: &Path,
+) -> Result<Option<PathBuf>, StorageError> {
+    let mut files = EtcdDirectory::wal_files(disk, wal_path)?;
+    files.extend(["member", takeover::CONVERTING].map(|dir| data_dir.join(dir).join("snap/db")));
+    for path in files.into_iter().rev() {
+        if disk.exists(&path)? && disk.is_locked(&path)? {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
+fn head_of(disk: &dyn Disk, path: &Path) -> Result<[u8; 24], StorageError> {
+    let mut head = [0; 24];
+    disk.open(path, OpenMode::Read)?.read_at(&mut head, 0)?;
+    Ok(head)
+}
+
+/// Also returns the identity of a Quorate store, complete or being restored.
+fn store_file(
+    disk: &Arc<dyn Disk>,
+    data_dir: &Path,
+) -> Result<(StoreFile, Option<StoreIdentity>), StorageError> {
+    let snap_dir = data_dir.join("member/snap");
+    let (path, restoring) = (snap_dir.join("db"), snap_dir.join("db.restoring"));
+    let identity = |path: &Path| {
+        Store::open_to_read(disk.clone(), path, StoreOptions::default()).map(|it| it.identity())
+    };
+    if disk.exists(&restoring)? {
+        return Ok((StoreFile::Restoring, identity(&restoring).ok()));
+    }
+    if !disk.exists(&path)? {
+        let names = if disk.exists(&snap_dir)? { disk.list(&snap_dir)? } else { Vec::new() };
+        let file = if names.iter().any(|name| name.ends_with(".snap") || name.ends_with(".snap.db"))
+        {
+            StoreFile::EtcdSnapshotsOnly
+        } else if disk.exists(&data_dir.join("snap/db")).unwrap_or(false) {
+            StoreFile::OneLevelUp
+        } else {
+            StoreFile::Absent
+        };
+        return Ok((file, None));
+    }
+    let head = head_of(&**disk, &path)?;
+    if bbolt::is_bbolt(&head) {
+        return Ok((StoreFile::Etcd, None));
+    }
+    match (identity(&path), btree::format_of(&head)) {
+        (_, Some(format)) if format > btree::FORMAT => Ok((StoreFile::NewerFormat(format), None)),
+        (Ok(identity), _) => Ok((StoreFile::Quorate, Some(identity))),
+        (Err(error @ StorageError::Corrupt { .. }), _) => {
+            Ok((StoreFile::Damaged(error.to_string()), None))
+        }
+        (Err(error), _) => Err(error),
+    }
+}
+
+fn wal_in(
+    disk: &Arc<dyn Disk>,
+    data_dir: &Path,
+    path: &Path,
+    store: Option<StoreIdentity>,
+) -> Result<WalDir, StorageError> {
+    let classify = || {
+        let Some(wal) = Wal::owner(&**disk, path)? else { return Ok(QuorateWal::Absent) };
+        let (cluster, node, incarnation) = (wal.cluster, wal.node, wal.incarnation);
+        Ok(if store == Some(StoreIdentity { cluster, node, incarnation }) {
+            QuorateWal::Own { is_ahead: false }
+        } else if store.is_none() && bootstrap::is_leftover_wal(disk, data_dir, path)? {
+            QuorateWal::Leftover
+        } else {
+            QuorateWal::Foreign { cluster, node }
+        })
+    };
+    let quorate = match classify() {
+        Err(error @ (StorageError::Corrupt { .. } | StorageError::Mismatch { .. })) => {
+            QuorateWal::Damaged(error.to_string())
+        }
+        classified => classified?,
+    };
+    let has_etcd = !EtcdDirectory::wal_files(&**disk, path)?.is_empty();
+    Ok(WalDir { path: path.to_path_buf(), quorate, has_etcd })
+}
+
+fn batches(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Option<u64> {
+    let scanned = Wal::scan(disk.clone(), wal_dir, WalOptions::default());
+    scanned.ok().map(|(scan, _)| scan.batches())
+}
+
+fn etcd_member(
+    disk: &Arc<dyn Disk>,
+    member_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<EtcdMember, String> {
+    let etcd = takeover::open(disk, member_dir, wal_dir).map_err(|error| error.to_string())?;
+    Ok(EtcdMember {
+        is_fresh: etcd.is_fresh,
+        is_alone: etcd.members.len() == 1,
+        is_applied: etcd.applied >= etcd.last,
+    })
+}
+
+/// The two directories that a start without `--data-dir` considers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Defaults<'a> {
+    pub default: &'a Path,
+    pub is_default_occupied: bool,
+    pub fallback: &'a Path,
+    pub in_fallback: Occupant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Occupant {
+    Nobody,
+    /// What an etcd server has run on, as it is left behind by a migration.
+    UsedByEtcd,
+    /// A fresh restore, a Quorate member, or anything else that may be meant to be started.
+    Member,
+}
+
+pub(super) fn defaults<'a>(
+    disk: &Arc<dyn Disk>,
+    location: &'a Location,
+    fallback: &'a Path,
+) -> Result<Defaults<'a>, StorageError> {
+    let is_occupied = |data_dir: &Path| -> Result<bool, StorageError> {
+        let wal = data_dir.join("member/wal");
+        let mut is_occupied =
+            Wal::exists(&**disk, &wal)? || !EtcdDirectory::wal_files(&**disk, &wal)?.is_empty();
+        for path in ["member/snap/db", "member/snap/db.restoring", takeover::CONVERTING] {
+            is_occupied |= disk.exists(&data_dir.join(path))?;
+        }
+        Ok(is_occupied)
+    };
+    let is_default_occupied = is_occupied(&location.data_dir)?;
+    let member_dir = fallback.join("member");
+    let is_used_by_etcd = || {
+        let etcd = || etcd_member(disk, &member_dir, location.wal_dir.as_deref());
+        head_of(&**disk, &member_dir.join("snap/db")).is_ok_and(|head| bbolt::is_bbolt(&head))
+            && !etcd().is_ok_and(|etcd| etcd.is_fresh)
+    };
+    let in_fallback = match is_occupied(fallback) {
+        Ok(false) => Occupant::Nobody,
+        Ok(true) if is_used_by_etcd() => Occupant::UsedByEtcd,
+        Ok(true) => Occupant::Member,
+        // etcd's directory may belong to another user.
+        Err(_) if is_default_occupied => Occupant::UsedByEtcd,
+        Err(error) => return Err(error),
+    };
+    Ok(Defaults { default: &location.data_dir, is_default_occupied, fallback, in_fallback })
+}

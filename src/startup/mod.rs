@@ -1,0 +1,202 @@
+//! Starts a member: from options and whatever is on disk to a running member, or to an error that
+//! gives the cause and the remedy.
+//!
+//! ```text
+//! inspect   read what is in the data directory and the WAL directory
+//! table     decide: serve, bootstrap, take over etcd's files, or refuse
+//! identity  existing member: do the options describe it?    join: new member of a running cluster
+//! takeover  convert etcd's files                            force: --force-new-cluster
+//! node::start::open
+//! ```
+//!
+//! A start never removes data, and a start that is refused changes no byte. Everything goes through
+//! `Io`, so the server and the simulator run the same code. Flags, signals, client ports and
+//! discovery are the caller's.
+
+mod force;
+mod identity;
+mod inspect;
+mod join;
+mod names;
+mod options;
+mod table;
+mod takeover;
+
+pub use force::force_new_cluster;
+pub use inspect::Location;
+pub use names::Names;
+pub use options::{ClusterOptions, ClusterState, InitialMember, Options, joined};
+pub use table::{Action, Refusal, RefusalKind};
+pub use takeover::CONVERTING;
+
+use crate::io::{BoxFutureRef, Disk, Io};
+use crate::node::shell::Running;
+use crate::node::start::{self, OpenError};
+use crate::node::{BootConfig, BootError, Founding, RestoreError, boot, initial_state};
+use crate::transport::handshake::Fingerprint;
+use crate::types::{ClusterId, Incarnation, NodeId, StorageError};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Why a member did not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The files are not those of one member, or not where the options say.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The options do not describe a member of a new cluster.
+    #[error("{0}")]
+    Options(String),
+    /// The data directory belongs to another member or cluster than the options describe.
+    #[error("{0}")]
+    Identity(String),
+    /// The cluster to join could not be reached, or does not expect this member.
+    #[error("{0}")]
+    Join(String),
+    /// etcd's files could not be converted.
+    #[error("cannot take over the etcd data directory {data_dir}: {error}")]
+    Takeover { error: RestoreError, data_dir: PathBuf },
+    /// The store or the WAL is damaged, they do not match, or the disk has failed.
+    #[error("{error} (data directory {data_dir})")]
+    Boot { error: BootError, data_dir: PathBuf },
+    #[error("{0}; choose another --listen-peer-urls")]
+    Peers(crate::transport::StartError),
+}
+
+impl StartError {
+    fn boot(error: impl Into<BootError>, data_dir: &Path) -> StartError {
+        StartError::Boot { error: error.into(), data_dir: data_dir.to_path_buf() }
+    }
+}
+
+/// What a start would do, and in which directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Plan {
+    /// `Location::data_dir`, or its fallback.
+    pub data_dir: PathBuf,
+    pub action: Action,
+}
+
+/// Inspects the files and applies the decision table. Changes nothing.
+pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartError> {
+    let failed = |error: StorageError| StartError::boot(error, &location.data_dir);
+    let data_dir = match &location.fallback_data_dir {
+        None => location.data_dir.clone(),
+        Some(fallback) => {
+            let defaults = inspect::defaults(disk, location, fallback).map_err(failed)?;
+            let chosen = table::choose_default(&defaults)?;
+            if defaults.in_fallback != inspect::Occupant::Nobody {
+                let other = if chosen == fallback { &location.data_dir } else { fallback };
+                tracing::warn!(
+                    "--data-dir is not set: using {}, and not {}",
+                    chosen.display(),
+                    other.display()
+                );
+            }
+            chosen.to_path_buf()
+        }
+    };
+    let found = inspect::inspect(disk, &data_dir, location.wal_dir.as_deref())
+        .map_err(|error| StartError::boot(error, &data_dir))?;
+    Ok(Plan { action: table::decide(&found)?, data_dir })
+}
+
+/// Starts the member that the options and its files describe. End it with `node::start::close`.
+pub fn start(io: &Io, options: Options) -> BoxFutureRef<'_, Result<Running, StartError>> {
+    // Boxed so that it is compiled, and optimised, with the library and not with the caller.
+    Box::pin(starting(io, options))
+}
+
+async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> {
+    let Plan { data_dir, action } = plan(&io.disk, &options.location())?;
+    options.boot.data_dir = data_dir.clone();
+    match action {
+        Action::TakeOver | Action::ResumeTakeover => {
+            takeover::run(io, &options, action == Action::ResumeTakeover).await?;
+        }
+        Action::Bootstrap => takeover::warn_of_kept_files(&*io.disk, &data_dir),
+        Action::Serve => {}
+    }
+    // After a takeover the options have been compared with etcd's files already.
+    let is_checked = matches!(action, Action::TakeOver | Action::ResumeTakeover);
+    let (boot, inherited) = identify(io, &options, is_checked).await?;
+    if let Some(fingerprint) = inherited {
+        initial_state::record(&*io.disk, &data_dir, boot.core.incarnation, fingerprint)
+            .map_err(|error| StartError::boot(error, &data_dir))?;
+    }
+    if options.force_new_cluster {
+        force_new_cluster(io, &boot).await?;
+    }
+    let running = start::open(io, boot, options.start).await.map_err(|error| match error {
+        OpenError::Boot(error) => StartError::boot(error, &data_dir),
+        OpenError::Peers(error) => StartError::Peers(error),
+    })?;
+    if action == Action::Serve {
+        takeover::finish_interrupted(&*io.disk, &data_dir);
+    }
+    Ok(running)
+}
+
+/// `options.boot` with the identity of the member filled in: that of the data directory if it holds
+/// a member, else the one that the options describe. Changes nothing, and does not apply the
+/// decision table.
+pub async fn boot_config(io: &Io, options: &Options) -> Result<BootConfig, StartError> {
+    Ok(identify(io, options, false).await?.0)
+}
+
+/// See `boot_config`. For a member that joins, also returns the cluster's fingerprint.
+async fn identify(
+    io: &Io,
+    options: &Options,
+    is_checked: bool,
+) -> Result<(BootConfig, Option<Fingerprint>), StartError> {
+    let (mut boot, cluster) = (options.boot.clone(), &options.cluster);
+    let found = boot::whose(&io.disk, &boot.data_dir, boot.wal_dir.as_deref())
+        .map_err(|error| StartError::boot(error, &boot.data_dir))?;
+    let mut inherited = None;
+    (boot.core.cluster, boot.core.node, boot.founding) = match found {
+        Some((found, root)) => {
+            if !is_checked {
+                identity::check(io, options, found.cluster, found.node, &root).await?;
+            }
+            (found.cluster, found.node, Founding::Never)
+        }
+        None if cluster.state == ClusterState::Existing => {
+            let place = join::find_place(io, cluster, boot.core.learners_max)
+                .await
+                .map_err(StartError::Join)?;
+            inherited = place.fingerprint;
+            (place.cluster, place.node, Founding::Join)
+        }
+        None => new_cluster(io, cluster).await.map_err(StartError::Options)?,
+    };
+    boot.core.name = cluster.name.clone();
+    boot.core.origin = nonzero(io);
+    boot.core.incarnation = Incarnation(nonzero(io));
+    boot.core.seed = io.entropy.u64();
+    Ok((boot, inherited))
+}
+
+/// This member as one of the initial members of a new cluster.
+async fn new_cluster(
+    io: &Io,
+    cluster: &ClusterOptions,
+) -> Result<(ClusterId, NodeId, Founding), String> {
+    let own = cluster.own_entry()?;
+    let mut names = Names::default();
+    if own.peer_urls != cluster.advertise_peer_urls {
+        names.learn(own.peer_urls.iter().chain(&cluster.advertise_peer_urls).collect(), io).await;
+    }
+    cluster.check_bootstrap(&names)?;
+    // The other members compute the ID from the list, whatever this member advertises.
+    let members = cluster.members();
+    let node = members.iter().find(|member| member.name == own.name).expect("it has an entry").id;
+    Ok((cluster.cluster_id(), node, Founding::New { members, groups: Vec::new() }))
+}
+
+fn nonzero(io: &Io) -> u64 {
+    let mut drawn = std::iter::repeat_with(|| io.entropy.u64());
+    drawn.find(|number| *number != 0).expect("it never ends")
+}

@@ -1,0 +1,116 @@
+//! What a start is given: the server's flags as plain values.
+
+use super::inspect::Location;
+use super::names::Names;
+use crate::node::start::StartConfig;
+use crate::node::{BootConfig, membership};
+use crate::types::url::Url;
+use crate::types::{ClusterId, Member};
+use std::path::PathBuf;
+
+/// The options of `start`.
+#[derive(Clone)]
+pub struct Options {
+    pub cluster: ClusterOptions,
+    /// The directories and all tuning. `start` replaces `founding`, and the name, the IDs and the
+    /// random numbers in `core`.
+    pub boot: BootConfig,
+    /// See `Location::fallback_data_dir`.
+    pub fallback_data_dir: Option<PathBuf>,
+    /// Make this member the only one of its cluster, unless another member answers.
+    pub force_new_cluster: bool,
+    pub start: StartConfig,
+}
+
+impl Options {
+    pub fn location(&self) -> Location {
+        Location {
+            data_dir: self.boot.data_dir.clone(),
+            wal_dir: self.boot.wal_dir.clone(),
+            fallback_data_dir: self.fallback_data_dir.clone(),
+        }
+    }
+}
+
+/// Whether a member without data bootstraps a cluster or joins one (`--initial-cluster-state`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterState {
+    New,
+    Existing,
+}
+
+/// One entry of `--initial-cluster`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialMember {
+    pub name: String,
+    /// Sorted; never empty.
+    pub peer_urls: Vec<Url>,
+}
+
+/// Who the member and its cluster are. Once there is a data directory, that decides instead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterOptions {
+    pub name: String,
+    /// Sorted.
+    pub advertise_peer_urls: Vec<Url>,
+    pub initial_cluster: Vec<InitialMember>,
+    pub token: String,
+    pub state: ClusterState,
+    /// The initial members come from discovery, so `initial_cluster` is complete only at the first
+    /// start.
+    pub uses_discovery: bool,
+}
+
+impl ClusterOptions {
+    /// This member's entry of `initial_cluster`.
+    pub fn own_entry(&self) -> Result<&InitialMember, String> {
+        self.initial_cluster.iter().find(|member| member.name == self.name).ok_or_else(|| {
+            format!(
+                "--initial-cluster has no member named \"{}\": add {}={} to it, or set --name",
+                self.name,
+                self.name,
+                joined(&self.advertise_peer_urls)
+            )
+        })
+    }
+
+    /// What must hold before a member without data may bootstrap a cluster.
+    pub fn check_bootstrap(&self, names: &Names) -> Result<(), String> {
+        let own = self.own_entry()?;
+        if !names.same(&own.peer_urls, &self.advertise_peer_urls) {
+            return Err(format!(
+                "--initial-cluster says {}={}, but --initial-advertise-peer-urls={}: make them the \
+                 same",
+                self.name,
+                joined(&own.peer_urls),
+                joined(&self.advertise_peer_urls)
+            ));
+        }
+        Ok(())
+    }
+
+    /// The peer URLs of the other entries of `initial_cluster`.
+    pub(super) fn other_peer_urls(&self) -> Vec<&Url> {
+        let others = self.initial_cluster.iter().filter(|member| member.name != self.name);
+        others.flat_map(|member| &member.peer_urls).collect()
+    }
+
+    /// `initial_cluster` with the member IDs that follow from it and the token.
+    pub(super) fn members(&self) -> Vec<Member> {
+        let member = |entry: &InitialMember| {
+            let peer_urls: Vec<String> = entry.peer_urls.iter().map(Url::to_string).collect();
+            let id = membership::member_id(&peer_urls, &self.token, None);
+            Member { id, name: entry.name.clone(), peer_urls, ..Member::default() }
+        };
+        self.initial_cluster.iter().map(member).collect()
+    }
+
+    pub(super) fn cluster_id(&self) -> ClusterId {
+        membership::cluster_id(self.members().iter().map(|member| member.id))
+    }
+}
+
+/// The URLs separated by commas, as in a flag.
+pub fn joined(urls: &[Url]) -> String {
+    urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,288 @@
+//! The decision table: a pure function from what is on disk to what a start does. docs/startup.md
+//! lists the same rows.
+//!
+//! Whether the contents of a store and its own WAL fit together is checked later, by `node::boot`,
+//! also before anything is written.
+
+use super::inspect::{Defaults, EtcdMember, Found, Occupant, QuorateWal, StoreFile, WalDir};
+use crate::btree;
+use std::path::Path;
+
+/// What a start does with the files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Action {
+    /// Recover the member that is there.
+    Serve,
+    /// There is no member: bootstrap a cluster, or join one.
+    Bootstrap,
+    /// Convert etcd's files, then serve.
+    TakeOver,
+    /// Repeat a conversion that was interrupted, then serve.
+    ResumeTakeover,
+}
+
+/// Why a start leaves the files alone.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}: {remedy}")]
+#[non_exhaustive]
+pub struct Refusal {
+    pub kind: RefusalKind,
+    pub cause: String,
+    pub remedy: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum RefusalKind {
+    /// Another process, Quorate or etcd, has the files locked.
+    InUse,
+    /// `--data-dir` is not set, and both default directories hold a member.
+    TwoDataDirs,
+    /// `--data-dir` names the `member` directory and not its parent.
+    WrongLevel,
+    NewerFormat,
+    Damaged,
+    RestoreUnfinished,
+    /// There is a WAL and no store.
+    StoreMissing,
+    /// There is a store and no WAL.
+    WalMissing,
+    /// The store's WAL, or a newer copy of it, is elsewhere than the flags say.
+    WalElsewhere,
+    /// The WAL belongs to another store.
+    WalForeign,
+    /// etcd's files cannot be taken over.
+    Etcd,
+}
+
+const REPLACE: &str = "remove this member from the cluster and add it again with empty \
+                       directories, or restore the cluster from a backup";
+const MIGRATE: &str = "take a snapshot of its cluster (etcdctl snapshot save), restore each member \
+                       from it (quorate utl snapshot restore), and start quorate on that";
+
+fn refuse<T>(kind: RefusalKind, cause: String, remedy: impl Into<String>) -> Result<T, Refusal> {
+    Err(Refusal { kind, cause, remedy: remedy.into() })
+}
+
+/// Which directory a start without `--data-dir` uses.
+pub(super) fn choose_default<'a>(found: &Defaults<'a>) -> Result<&'a Path, Refusal> {
+    match (found.is_default_occupied, found.in_fallback) {
+        (_, Occupant::Nobody) | (true, Occupant::UsedByEtcd) => Ok(found.default),
+        (false, _) => Ok(found.fallback),
+        (true, Occupant::Member) => refuse(
+            RefusalKind::TwoDataDirs,
+            format!(
+                "--data-dir is not set, and both {} and {} hold a member",
+                found.default.display(),
+                found.fallback.display()
+            ),
+            "set --data-dir to one of them, or move the other away",
+        ),
+    }
+}
+
+pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
+    let dir = found.data_dir.display();
+    if let Some(file) = &found.locked {
+        return refuse(
+            RefusalKind::InUse,
+            format!("{} is in use by another process", file.display()),
+            "stop the quorate or etcd that runs on it, or give this member its own --data-dir and \
+             --wal-dir",
+        );
+    }
+    match (&found.store, &found.etcd) {
+        (StoreFile::Quorate, _) => with_store(found),
+        (StoreFile::Etcd, Some(etcd)) => with_etcd(found, etcd).map(|()| Action::TakeOver),
+        (StoreFile::Etcd, None) => unreachable!("etcd's files are inspected with its database"),
+        (StoreFile::Absent | StoreFile::Restoring, Some(etcd)) => {
+            // The interrupted takeover may have created a WAL already.
+            if !matches!(found.wal.quorate, QuorateWal::Own { .. }) {
+                check_no_quorate_wal(found)?;
+            }
+            check_etcd_member(found, etcd).map(|()| Action::ResumeTakeover)
+        }
+        (StoreFile::Absent, None) => without_store(found),
+        (StoreFile::Restoring, None) => refuse(
+            RefusalKind::RestoreUnfinished,
+            format!("{dir}/member/snap/db.restoring is left from a restore that did not complete"),
+            "restore once more",
+        ),
+        (StoreFile::EtcdSnapshotsOnly, _) => refuse(
+            RefusalKind::StoreMissing,
+            format!("{dir} is an etcd data directory without member/snap/db"),
+            format!("put that file back; if it is lost, {REPLACE}"),
+        ),
+        (StoreFile::OneLevelUp, _) => refuse(
+            RefusalKind::WrongLevel,
+            format!("there is no {dir}/member/snap/db, but there is {dir}/snap/db"),
+            "set --data-dir to the directory that contains the directory named member",
+        ),
+        (StoreFile::NewerFormat(format), _) => refuse(
+            RefusalKind::NewerFormat,
+            format!("{dir} has format {format}, and this version knows {}", btree::FORMAT),
+            "start the version of quorate that has written it, or a later one",
+        ),
+        (StoreFile::Damaged(error), _) => refuse(RefusalKind::Damaged, error.clone(), REPLACE),
+    }
+}
+
+/// There is a Quorate store. etcd's WAL segments that a takeover has left do not matter.
+fn with_store(found: &Found) -> Result<Action, Refusal> {
+    let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
+    let own = |wanted: fn(bool) -> bool| {
+        let mut others = found.other_wals.iter();
+        others.find(|it| matches!(it.quorate, QuorateWal::Own { is_ahead } if wanted(is_ahead)))
+    };
+    match (&found.wal.quorate, own(|_| true)) {
+        (QuorateWal::Own { .. }, _) => match own(|is_ahead| is_ahead) {
+            None => Ok(Action::Serve),
+            Some(newer) => refuse(
+                RefusalKind::WalElsewhere,
+                format!("the WAL in {wal} is an older copy of the one in {}", newer.path.display()),
+                format!(
+                    "{}; if {dir} is a copy that is meant to be older, delete its file \
+                     member/wal-dir",
+                    use_wal(found, newer)
+                ),
+            ),
+        },
+        (QuorateWal::Damaged(error), _) => damaged_wal(error),
+        (_, Some(elsewhere)) => wal_elsewhere(found, elsewhere),
+        (QuorateWal::Absent, None) => {
+            let last = found.last_wal_dir.as_ref().map(|last| last.display());
+            let last = last.map(|last| format!(" (the last start had --wal-dir={last})"));
+            refuse(
+                RefusalKind::WalMissing,
+                format!(
+                    "{dir} holds a store, but there is no WAL in {wal}{}",
+                    last.unwrap_or_default()
+                ),
+                format!(
+                    "set --wal-dir as for the restore or the last start, and mount its volume; if \
+                     the WAL is lost, {REPLACE} ({dir}/member/snap/db can be restored from with \
+                     quorate utl snapshot restore --skip-hash-check, but lacks the latest writes)"
+                ),
+            )
+        }
+        (QuorateWal::Foreign { .. } | QuorateWal::Leftover, None) => foreign_wal(found),
+    }
+}
+
+/// A bootstrap is allowed only if nothing of any member is there.
+fn without_store(found: &Found) -> Result<Action, Refusal> {
+    let is_vacant = |wal: &&WalDir| {
+        !wal.has_etcd && matches!(wal.quorate, QuorateWal::Absent | QuorateWal::Leftover)
+    };
+    let Some(wal) = [&found.wal].into_iter().chain(&found.other_wals).find(|it| !is_vacant(it))
+    else {
+        return Ok(Action::Bootstrap);
+    };
+    refuse(
+        RefusalKind::StoreMissing,
+        format!(
+            "{} holds {}, but there is no store in {}",
+            wal.path.display(),
+            describe(wal),
+            found.data_dir.display()
+        ),
+        format!(
+            "correct --data-dir or --wal-dir, or mount the volume; if the store is lost, {REPLACE}"
+        ),
+    )
+}
+
+/// `member/snap/db` is etcd's.
+fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
+    let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
+    check_no_quorate_wal(found)?;
+    match (found.wal.has_etcd, found.other_wals.iter().find(|other| other.has_etcd)) {
+        (true, None) => check_etcd_member(found, etcd),
+        (false, Some(elsewhere)) => wal_elsewhere(found, elsewhere),
+        (true, Some(other)) => refuse(
+            RefusalKind::WalElsewhere,
+            format!("both {wal} and {} hold an etcd WAL", other.path.display()),
+            "move away the one that does not belong to the database",
+        ),
+        (false, None) => refuse(
+            RefusalKind::WalMissing,
+            format!("{dir} is an etcd data directory, but there is no WAL in {wal}"),
+            format!(
+                "set --wal-dir as for etcd or its restore; or restore {dir}/member/snap/db into a \
+                 new directory (quorate utl snapshot restore --skip-hash-check)"
+            ),
+        ),
+    }
+}
+
+/// etcd's WAL is not replayed, so its database must hold everything, and the same on every member.
+fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
+    let dir = found.data_dir.display();
+    let (cause, remedy) = match etcd {
+        Ok(EtcdMember { is_fresh: true, .. })
+        | Ok(EtcdMember { is_alone: true, is_applied: true, .. }) => return Ok(()),
+        Ok(EtcdMember { is_alone: true, .. }) => (
+            format!("{dir} is the data directory of an etcd server that was not stopped in order"),
+            "start etcd on it once more, and stop it with SIGTERM",
+        ),
+        Ok(_) => (format!("{dir} is an etcd data directory of a member among others"), MIGRATE),
+        Err(why) => (format!("{dir} is an etcd data directory ({why})"), MIGRATE),
+    };
+    refuse(RefusalKind::Etcd, cause, remedy)
+}
+
+/// A takeover creates a WAL, so there must not be one in its place.
+fn check_no_quorate_wal(found: &Found) -> Result<(), Refusal> {
+    match &found.wal.quorate {
+        QuorateWal::Absent => Ok(()),
+        QuorateWal::Damaged(error) => damaged_wal(error),
+        _ => foreign_wal(found),
+    }
+}
+
+fn wal_elsewhere<T>(found: &Found, elsewhere: &WalDir) -> Result<T, Refusal> {
+    let cause = format!(
+        "the WAL of {} is in {}, not in {}",
+        found.data_dir.display(),
+        elsewhere.path.display(),
+        found.wal.path.display()
+    );
+    refuse(RefusalKind::WalElsewhere, cause, use_wal(found, elsewhere))
+}
+
+fn use_wal(found: &Found, wal: &WalDir) -> String {
+    let flag = match wal.path == found.data_dir.join("member/wal") {
+        true => "start without --wal-dir".to_string(),
+        false => format!("start with --wal-dir={}", wal.path.display()),
+    };
+    format!("{flag}, or empty {} and move that WAL's files there", found.wal.path.display())
+}
+
+fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
+    let cause = format!(
+        "{} holds {}, which does not belong to the store in {}",
+        found.wal.path.display(),
+        describe(&found.wal),
+        found.data_dir.display()
+    );
+    let remedy = "correct --wal-dir; if that WAL is from before a restore, move it away and restore \
+                  again into empty directories";
+    refuse(RefusalKind::WalForeign, cause, remedy)
+}
+
+fn damaged_wal<T>(error: &str) -> Result<T, Refusal> {
+    // The WAL's errors end with the advice to replace the member.
+    let remedy = "if no other member is left, restore the cluster from a backup";
+    refuse(RefusalKind::Damaged, error.to_string(), remedy)
+}
+
+fn describe(wal: &WalDir) -> String {
+    match wal.quorate {
+        QuorateWal::Foreign { cluster, node } => {
+            format!("a WAL of member {node} of cluster {cluster}")
+        }
+        QuorateWal::Absent => "an etcd WAL".to_string(),
+        _ => "a WAL".to_string(),
+    }
+}

@@ -1,0 +1,160 @@
+//! Converts an etcd data directory at the first start on it.
+//!
+//! The decision table admits a directory that etcd's tools have just restored, and that of a lone
+//! member that was stopped gracefully. Members that have run together have applied different amounts
+//! of their logs, which are not replayed here; they must be restored from one snapshot.
+//!
+//! ```text
+//! 1  member/ is renamed to member-etcd.converting/
+//! 2  member/ is restored from it (`node::restore`); a start after a crash begins here
+//! 3  member-etcd.converting/ is renamed to member-etcd/ (or member-etcd.2/, ...), and left there
+//! ```
+//!
+//! If step 2 fails, step 1 is undone. etcd's segments in a `--wal-dir` stay where they are: their
+//! names differ from ours.
+
+use super::{Options, StartError, identity};
+use crate::backup::EtcdDirectory;
+use crate::io::{Disk, Io};
+use crate::multiraft::RootState;
+use crate::node::{RestoreConfig, RestoreError, RestoreSource as _, restore};
+use crate::types::{Incarnation, StorageError};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Where etcd's `member` directory is during a takeover.
+pub const CONVERTING: &str = "member-etcd.converting";
+/// Where it is kept afterwards.
+const KEPT: &str = "member-etcd";
+
+pub(super) fn open(
+    disk: &Arc<dyn Disk>,
+    member_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<EtcdDirectory, RestoreError> {
+    match wal_dir {
+        // A --wal-dir that names the default place moves with the directory.
+        Some(wal_dir) if !EtcdDirectory::wal_files(&**disk, wal_dir)?.is_empty() => {
+            EtcdDirectory::open_with_wal(disk, member_dir, wal_dir)
+        }
+        _ => EtcdDirectory::open(disk, member_dir),
+    }
+}
+
+/// `is_resumed`: step 1 was done by an earlier start.
+pub(super) async fn run(io: &Io, options: &Options, is_resumed: bool) -> Result<(), StartError> {
+    let (disk, data_dir) = (&io.disk, &options.boot.data_dir);
+    let failed = |error: RestoreError| StartError::Takeover { error, data_dir: data_dir.clone() };
+    let source = data_dir.join(if is_resumed { CONVERTING } else { "member" });
+    // etcd's own lock: neither etcd nor a second takeover can start on these files meanwhile.
+    let _lock = disk.lock(&source.join("snap/db")).map_err(|error| failed(error.into()))?;
+    let etcd = open(disk, &source, options.boot.wal_dir.as_deref()).map_err(failed)?;
+    let root = RootState::founded(etcd.members.clone());
+    identity::check(io, options, etcd.cluster, etcd.node, &root).await?;
+    convert(io, options, etcd, is_resumed).map_err(failed)
+}
+
+fn convert(
+    io: &Io,
+    options: &Options,
+    mut etcd: EtcdDirectory,
+    is_resumed: bool,
+) -> Result<(), RestoreError> {
+    let (disk, data_dir) = (&io.disk, &options.boot.data_dir);
+    let converting = data_dir.join(CONVERTING);
+    let incarnation = Incarnation(io.entropy.u64() | 1);
+    let mut config = RestoreConfig::new(data_dir, etcd.members, etcd.node, incarnation);
+    config.cluster = etcd.cluster;
+    config.wal_dir = options.boot.wal_dir.clone();
+    (config.wal, config.store) = (options.boot.wal, options.boot.store);
+    let missing = etcd.state.missing()?;
+    let made_wal_dir = match &config.wal_dir {
+        Some(dir) if !disk.exists(dir)? => Some(dir),
+        _ => None,
+    };
+    if !is_resumed {
+        // The operator has put new files of etcd's here after an interrupted takeover.
+        if disk.exists(&converting)? {
+            keep(&**disk, data_dir)?;
+        }
+        disk.rename(&data_dir.join("member"), &converting)?;
+        disk.sync_dir(data_dir)?;
+    }
+    let restored = restore(disk, &mut etcd.state, &config).inspect_err(|_| {
+        // If this fails too, the next start resumes the takeover.
+        let _ = undo(&**disk, data_dir);
+        let _ = made_wal_dir.map(|dir| disk.remove_dir(dir));
+    })?;
+    let kept = keep(&**disk, data_dir)?;
+    for keyspace in missing {
+        tracing::warn!(
+            keyspace = keyspace.name,
+            reason = keyspace.reason,
+            "the snapshot that this directory was restored from lacks a keyspace; restore it from \
+             another backup"
+        );
+    }
+    tracing::info!(
+        "cluster-id" = %etcd.cluster,
+        "local-member-id" = %etcd.node,
+        revision = restored.revisions[0].1,
+        "took over an etcd data directory; what it held before is in {}, to be removed by you",
+        kept.display()
+    );
+    Ok(())
+}
+
+/// Puts etcd's files back after a restore that has failed and removed its own.
+fn undo(disk: &dyn Disk, data_dir: &Path) -> Result<(), StorageError> {
+    let member_dir = data_dir.join("member");
+    for dir in ["snap", "wal"].map(|name| member_dir.join(name)) {
+        if disk.exists(&dir)? {
+            disk.remove_dir(&dir)?;
+        }
+    }
+    if disk.exists(&member_dir.join("lock"))? {
+        disk.unlink(&member_dir.join("lock"))?;
+        disk.sync_dir(&member_dir)?;
+    }
+    // This replaces a directory only if it is empty.
+    disk.rename(&data_dir.join(CONVERTING), &member_dir)?;
+    disk.sync_dir(data_dir)
+}
+
+/// Step 3. Files that earlier takeovers have kept stay as they are.
+fn keep(disk: &dyn Disk, data_dir: &Path) -> Result<PathBuf, StorageError> {
+    let mut kept = data_dir.join(KEPT);
+    let mut number = 1;
+    while disk.exists(&kept)? {
+        number += 1;
+        kept = data_dir.join(format!("{KEPT}.{number}"));
+    }
+    disk.rename(&data_dir.join(CONVERTING), &kept)?;
+    disk.sync_dir(data_dir)?;
+    Ok(kept)
+}
+
+/// Does step 3 for a takeover that was interrupted after step 2. The member does not depend on it.
+pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
+    if !disk.exists(&data_dir.join(CONVERTING)).unwrap_or(false) {
+        return;
+    }
+    match keep(disk, data_dir) {
+        Ok(kept) => tracing::info!(
+            "took over an etcd data directory; what it held before is in {}, to be removed by you",
+            kept.display()
+        ),
+        Err(error) => tracing::warn!(%error, "cannot rename the files of a completed takeover"),
+    }
+}
+
+/// For a start without data: the operator may believe that the kept files are used.
+pub(super) fn warn_of_kept_files(disk: &dyn Disk, data_dir: &Path) {
+    let kept = data_dir.join(KEPT);
+    if disk.exists(&kept).unwrap_or(false) {
+        tracing::warn!(
+            "starting without data; {} holds etcd's files from an earlier takeover and is not used",
+            kept.display()
+        );
+    }
+}

@@ -1,0 +1,255 @@
+//! Starts of real processes on restored, incomplete and foreign directories. The decision table
+//! itself is tested on disks in memory, in `src/startup/tests`.
+
+use crate::harness::{Cluster, Member, PATIENCE, Ran, free_port, have_etcdctl, named_etcd};
+use crate::keyspaces::{ctl, ok, tool};
+use crate::notebook::linked;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("our own path")
+}
+
+fn flag<'a>(member: &'a Member, name: &str) -> &'a str {
+    let at = member.args.iter().position(|arg| arg == name).expect("a flag of `Member::new`");
+    &member.args[at + 1]
+}
+
+/// Runs `snapshot restore` of `tool` with the member's flags, in the member's working directory.
+fn restore(tool: &Path, member: &Member, file: &Path, extra: &[&str]) {
+    let mut command = Command::new(tool);
+    command.current_dir(member.log.parent().expect("a directory"));
+    command.env("ETCDCTL_API", "3").args(["snapshot", "restore"]).arg(file).args(extra);
+    for name in
+        ["--name", "--initial-cluster", "--initial-cluster-token", "--initial-advertise-peer-urls"]
+    {
+        command.args([name, flag(member, name)]);
+    }
+    if member.args.iter().any(|arg| arg == "--data-dir") {
+        command.arg("--data-dir").arg(&member.data_dir);
+    }
+    let ran = Ran::from(command.output().expect("the tool starts"));
+    assert_eq!(ran.code, 0, "{ran:?}");
+}
+
+/// One snapshot for each value of the key `k`.
+fn snapshots<const N: usize>(dir: &Path, values: [&str; N]) -> [PathBuf; N] {
+    values.map(|value| {
+        let source = Cluster::start("source", 1, &[]);
+        let file = dir.join(format!("{value}.db"));
+        ok(&source.members[0], &["put", "k", value]);
+        ok(&source.members[0], &["snapshot", "save", text(&file)]);
+        file
+    })
+}
+
+/// Every file and directory below `dir`, with its contents.
+fn image(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    let (mut image, mut paths) = (BTreeMap::new(), vec![dir.to_path_buf()]);
+    while let Some(path) = paths.pop() {
+        paths.extend(std::fs::read_dir(&path).into_iter().flatten().flatten().map(|it| it.path()));
+        image.insert(path.clone(), std::fs::read(&path).ok());
+    }
+    image
+}
+
+/// The server and `utl verify` both refuse with `cause`, and change nothing.
+#[track_caller]
+fn refused(member: &mut Member, cause: &str) {
+    let before = image(&member.data_dir);
+    let _ = std::fs::remove_file(&member.log);
+    member.start();
+    assert!(!member.wait_end(PATIENCE).success());
+    assert!(member.log_text().contains(cause), "{}", member.log_text());
+    let mut args = vec!["verify", text(&member.data_dir)];
+    args.extend(member.args.iter().map(String::as_str).filter(|arg| arg.starts_with("--wal-dir=")));
+    tool("quorateutl", &args).fails(cause);
+    assert!(image(&member.data_dir) == before, "the files were changed");
+}
+
+#[track_caller]
+fn serves(member: &mut Member, value: &str) {
+    member.start();
+    member.serves();
+    assert_eq!(ok(member, &["get", "k", "--print-value-only"]), format!("{value}\n"));
+}
+
+#[test]
+fn a_wal_dir_that_differs_from_the_restore_or_the_last_start_is_refused() {
+    let mut cluster = Cluster::prepare("wal-flag", 1, &[]);
+    let [file] = snapshots(cluster.dir.path(), ["restored"]);
+    let (member, wal) = (&mut cluster.members[0], cluster.dir.path().join("wal"));
+    restore(&linked("etcdutl"), member, &file, &[]);
+    member.add_flag(&format!("--wal-dir={}", text(&wal)));
+    refused(member, "start without --wal-dir");
+    assert!(!wal.exists());
+
+    std::fs::rename(member.data_dir.join("member/wal"), &wal).expect("moved");
+    serves(member, "restored");
+    member.kill();
+    member.args.pop();
+    refused(member, &format!("start with --wal-dir={}", text(&wal)));
+}
+
+#[test]
+fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
+    let mut cluster = Cluster::start("verdicts", 1, &[]);
+    let member = &mut cluster.members[0];
+    let (wal, aside) = (member.data_dir.join("member/wal"), cluster.dir.path().join("aside"));
+    let segment = wal.join("0000000000000001.wal");
+    ok(member, &["put", "k", "first"]);
+    member.kill();
+    let old = std::fs::read(&segment).expect("a segment");
+    std::fs::rename(&wal, &aside).expect("moved");
+    refused(member, "there is no WAL in");
+    std::fs::rename(&aside, &wal).expect("moved");
+
+    serves(member, "first");
+    ok(member, &["put", "k", "second"]);
+    member.terminate();
+    let mut current = std::fs::read(&segment).expect("a segment");
+    std::fs::write(&segment, old).expect("written");
+    refused(member, "the log has lost entries");
+
+    // What a power failure leaves of a write whose first sector was lost.
+    let used = current.iter().rposition(|byte| *byte != 0).expect("a batch");
+    current[used + 512..used + 1024].fill(0xab);
+    std::fs::write(&segment, current).expect("written");
+    let verify = |member: &Member| tool("quorateutl", &["verify", text(&member.data_dir)]);
+    let verified = verify(member);
+    assert_eq!(verified.code, 0, "{verified:?}");
+    let (_, report) = verified.stdout.split_once("invalid tail of the WAL, ").expect("a report");
+    let words: Vec<&str> = report.split(' ').collect();
+    assert!((1008..=1032).contains(&words[0].parse::<u32>().expect("a size")), "{report}");
+    serves(member, "second");
+    let (bytes, offset) = (format!("\"bytes\":{}", words[0]), format!("\"offset\":{}", words[4]));
+    member.says(&["discarding an invalid tail", text(&segment), &bytes, &offset]);
+    member.terminate();
+    assert!(verify(member).stdout.ends_with("\nno damage found\n"));
+}
+
+#[test]
+fn a_restore_and_a_start_without_data_dir_agree() {
+    // Stock etcdctl writes NAME.etcd.
+    let stock = have_etcdctl("default directories").then(|| PathBuf::from("etcdctl"));
+    for tool in [linked("etcdctl"), linked("etcdutl")].into_iter().chain(stock) {
+        let mut cluster = Cluster::prepare("default-dir", 1, &[]);
+        let [file] = snapshots(cluster.dir.path(), ["restored"]);
+        let member = &mut cluster.members[0];
+        member.binary = linked("etcd");
+        let at = member.args.iter().position(|arg| arg == "--data-dir").expect("it is set");
+        member.args.drain(at..at + 2);
+        restore(&tool, member, &file, &[]);
+        for _ in 0..2 {
+            serves(member, "restored");
+            member.terminate();
+        }
+    }
+}
+
+#[test]
+fn takeover_waits_for_etcd_to_stop_and_can_be_repeated_with_a_wal_dir() {
+    let Some(etcd) = named_etcd("takeover") else { return };
+    let mut cluster = Cluster::prepare("takeover", 1, &[]);
+    let (dir, member) = (cluster.dir.path(), &mut cluster.members[0]);
+    let ours = std::mem::replace(&mut member.binary, etcd.clone());
+    member.start();
+    member.serves();
+    ok(member, &["put", "k", "of etcd"]);
+    let ports = (free_port(), free_port());
+    let mut second = Member::new(dir, "second", ports, &member.initial(), "new", &[]);
+    second.set_flag("--data-dir", text(&member.data_dir));
+    second.start();
+    assert!(!second.wait_end(PATIENCE).success());
+    second.says(&["is in use by another process"]);
+    assert_eq!(std::fs::read_dir(&member.data_dir).expect("etcd's").count(), 1);
+    member.terminate();
+    member.binary = ours;
+    serves(member, "of etcd");
+    member.kill();
+
+    let wal_flag = format!("--wal-dir={}", text(&dir.join("wal")));
+    let [file] = snapshots(dir, ["restored"]);
+    std::fs::rename(&member.data_dir, dir.join("before")).expect("moved");
+    restore(&etcd.with_file_name("etcdutl"), member, &file, &[&wal_flag]);
+    let kept = member.data_dir.join("member-etcd");
+    std::fs::rename(dir.join("before/member-etcd"), kept).expect("moved");
+    refused(member, "there is no WAL in");
+    member.add_flag(&wal_flag);
+    assert_eq!(tool("quorateutl", &["verify", text(&member.data_dir), &wal_flag]).code, 0);
+    for _ in 0..2 {
+        serves(member, "restored");
+        member.kill();
+    }
+    assert!(member.data_dir.join("member-etcd.2/snap/db").exists());
+}
+
+#[test]
+fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_others() {
+    let mut cluster = Cluster::prepare("initial-state", 3, &[]);
+    // The same revision and size: only the contents differ.
+    let [right, wrong] = snapshots(cluster.dir.path(), ["right", "wrong"]);
+    let ours = linked("etcdutl");
+    let theirs = named_etcd("a takeover beside a restore").map(|it| it.with_file_name("etcdutl"));
+    let [first, second, odd] = &mut cluster.members[..] else { unreachable!("there are three") };
+    restore(&ours, first, &right, &[]);
+    restore(theirs.as_ref().unwrap_or(&ours), second, &right, &[]);
+    first.start();
+    serves(second, "right");
+    // The fingerprint outlives the initial state.
+    ok(second, &["put", "later", "v"]);
+    first.terminate();
+    serves(first, "right");
+
+    let bumped: &[&str] = &["--bump-revision=10", "--mark-compacted"];
+    for source in [Some((&wrong, &[][..])), Some((&right, bumped)), None] {
+        source.inspect(|(file, extra)| restore(&ours, odd, file, extra));
+        odd.start();
+        odd.says(&["initial state mismatch", "restore every member from the same file"]);
+        first.says(&["initial state mismatch"]);
+        let read = ctl(odd, &["get", "k", "--consistency=s", "--command-timeout=1s"]);
+        assert_ne!(read.code, 0, "{read:?}");
+        odd.kill();
+        std::fs::remove_dir_all(&odd.data_dir).expect("removed");
+        std::fs::remove_file(&odd.log).expect("removed");
+    }
+    restore(&ours, odd, &right, &[]);
+    serves(odd, "right");
+    assert_eq!(ok(odd, &["alarm", "list"]), "");
+}
+
+#[test]
+fn force_new_cluster_logs_each_keyspace_that_it_drops() {
+    let mut cluster = Cluster::start("dropped", 2, &[]);
+    let [survivor, lost] = &mut cluster.members[..] else { unreachable!("there are two") };
+    for (name, on) in [("kept", "m1"), ("gone", "m2")] {
+        ok(survivor, &["keyspace", "create", name, "--copies=1"]);
+        ok(survivor, &["keyspace", "place", name, "--on", on, "--command-timeout=60s"]);
+    }
+    lost.terminate();
+    survivor.terminate();
+    survivor.add_flag("--force-new-cluster");
+    survivor.start();
+    survivor.serves();
+    let (log, listed) = (survivor.log_text(), ok(survivor, &["keyspace", "list"]));
+    let dropped: Vec<&str> = log.lines().filter(|it| it.contains("drops a keyspace")).collect();
+    assert!(
+        dropped.len() == 1 && dropped[0].contains("\"gone\"") && dropped[0].contains("(m2)"),
+        "{log}"
+    );
+    assert!(listed.contains("kept") && !listed.contains("gone"), "{listed}");
+}
+
+#[test]
+fn force_new_cluster_removes_a_member_that_only_the_wal_knows() {
+    let mut cluster = Cluster::start("never-started", 1, &[]);
+    let member = &mut cluster.members[0];
+    ok(member, &["put", "k", "v"]);
+    ok(member, &["member", "add", "m2", &format!("--peer-urls=http://127.0.0.1:{}", free_port())]);
+    member.kill();
+    member.add_flag("--force-new-cluster");
+    serves(member, "v");
+    assert_eq!(ok(member, &["member", "list"]).lines().count(), 1);
+}
