@@ -65,7 +65,8 @@ pub async fn from_any_metrics(ctl: &Ctl) -> Result<Vec<pb::Keyspace>, Failure> {
                 health: Some(pb::KeyspaceHealth { state: state as i32, ..Default::default() }),
                 ..Default::default()
             };
-            return Ok(labelled(&page).map(keyspace).collect());
+            let by_name: BTreeMap<&str, State> = labelled(&page).collect();
+            return Ok(by_name.into_iter().map(keyspace).collect());
         }
     }
     Ok(Vec::new())
