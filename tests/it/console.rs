@@ -1,8 +1,12 @@
 //! The console in a real browser: what it shows of a cluster, and what one does with it.
 
-use crate::harness::{Cluster, PATIENCE, free_port, have_etcdctl, is_quorate, skip};
+use crate::harness::{Cluster, PATIENCE, free_port, have_etcdctl, http_get, is_quorate, skip};
+use crate::keyspaces::ok;
+use crate::placement::health::create_on;
 use crate::web::Web;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -80,9 +84,41 @@ impl Browser {
     }
     fn fill(&self, selector: &str, value: &str) {
         let script = "const one = document.querySelector(arguments[0]);
-                      if (one) { one.value = arguments[1]; one.dispatchEvent(new Event('input', { bubbles: true })); }
+                      if (one) { one.value = arguments[1]; for (const kind of ['input', 'change']) one.dispatchEvent(new Event(kind, { bubbles: true })); }
                       return !!one;";
         until(selector, || self.run(script, &[selector, value]) == true);
+    }
+    fn log_in(&self, name: &str, password: &str) {
+        self.click("Sign in");
+        self.fill("input[name=name]", name);
+        self.fill("input[name=password]", password);
+        self.run("document.querySelector('form.sign-in button').click()", &[]);
+        self.shows(&[&format!("{name} Sign out")]);
+    }
+    /// Saves a snapshot from the backups tab, and returns the file that the page offers for download.
+    fn download_snapshot(&self) -> String {
+        self.run(
+            "window.saved = null;
+             HTMLAnchorElement.prototype.click = function () {
+               this.download ? (window.file = this.download) : HTMLElement.prototype.click.call(this);
+             };
+             URL.createObjectURL = (blob) => (blob.text().then((text) => (window.saved = text)), '#');",
+            &[],
+        );
+        self.click("Save a snapshot");
+        until("the download", || self.run("return window.saved !== null", &[]) == true);
+        let saved = self.run("return `${file} ${saved.replace(/[^ -~]+/g, ' ')}`", &[]);
+        saved.as_str().expect("text").to_string()
+    }
+    /// Writes `NAME.png` into the directory that `QUORATE_SCREENSHOTS` names, if it is set.
+    fn screenshot(&self, name: &str) {
+        let Some(dir) = std::env::var_os("QUORATE_SCREENSHOTS") else { return };
+        let answer =
+            self.web.ask("GET", &format!("/session{}/screenshot", self.session), "").json();
+        let png =
+            BASE64_STANDARD.decode(answer["value"].as_str().expect("an image")).expect("base64");
+        std::fs::write(Path::new(&dir).join(format!("{name}.png")), png)
+            .expect("the directory exists");
     }
 }
 
@@ -170,6 +206,140 @@ fn a_cluster_in_a_browser() {
     browser.fill(".new textarea", "x");
     browser.click("Put");
     browser.shows(&["permission denied"]);
+}
+
+#[test]
+fn unhealthy_keyspaces_are_named() {
+    if !is_quorate() {
+        return;
+    }
+    let Some(browser) = Browser::open("unhealthy_keyspaces_are_named") else { return };
+    let mut cluster = Cluster::start("console-health", 3, &[]);
+    let [first, second, third] = &mut cluster.members[..] else { unreachable!("there are three") };
+    ok(first, &["keyspace", "create", "billing"]);
+    for (name, hosts) in [("blog", "m2"), ("shop", "m2,m3"), ("staging", "m3")] {
+        create_on(first, name, hosts);
+    }
+    let console = format!("http://{}/console", first.client());
+    browser.go(&format!("{console}#keyspaces"));
+    // The number of keys comes from the hosts: this member has no replica of `shop`.
+    browser.shows(&[
+        "billing\tserving\t3 of 3 on every member",
+        "shop\tserving\t2 of 2 on m2, m3\t1\t",
+        "5.0 MB",
+    ]);
+
+    third.kill();
+    browser.shows(&[
+        "staging\tno-replicas\t0 of 1 on m3 unreachable: m3\tunknown",
+        "shop\tno-quorum\t1 of 2",
+        "billing\tunder-replicated\t2 of 3",
+        "blog\tserving",
+    ]);
+    browser.screenshot("keyspaces");
+    browser.click("cluster");
+    browser.shows(&[
+        "keyspace staging has no reachable replica",
+        "keyspace shop has no quorum",
+        "m3 is away",
+    ]);
+    browser.screenshot("cluster");
+    browser.click("backups");
+    assert!(browser.download_snapshot().contains("-incomplete.db "));
+    browser.shows(&["The snapshot is incomplete", "staging", "--allow-incomplete"]);
+    browser.screenshot("backups");
+    browser.click("cluster");
+
+    // A member that has crashed and finds no quorum serves no RPC.
+    second.kill();
+    first.kill();
+    first.start();
+    until("the page", || http_get(&first.client(), "/console").is_ok());
+    browser.run("location.reload()", &[]);
+    browser.shows(&[
+        "this member is catching up",
+        "reaches 0 of 2",
+        "keyspace billing has no quorum",
+    ]);
+    browser.screenshot("catching-up");
+    browser.click("keyspaces");
+    browser.shows(&["Cannot list the keyspaces", "staging\tno-replicas"]);
+}
+
+#[test]
+fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
+    if !is_quorate() {
+        return;
+    }
+    let Some(browser) = Browser::open("the_selected_keyspace_applies") else { return };
+    let cluster = Cluster::start("console-selector", 2, &["--bcrypt-cost=4"]);
+    let member = &cluster.members[0];
+    create_on(member, "shop", "m2");
+    ok(member, &["put", "key-of-default", "1"]);
+    ok(member, &["--keyspace=shop", "put", "key-of-shop", "2"]);
+    let console = format!("http://{}/console", member.client());
+    browser.go(&format!("{console}#keys"));
+    browser.shows(&["key-of-default", "shop"]);
+    browser.fill("select[name=keyspace]", "shop");
+    browser.shows(&["key-of-shop"]);
+    assert!(!browser.text().contains("key-of-default"));
+    browser.click("New key");
+    browser.fill(".new input", "added");
+    browser.fill(".new textarea", "in the console");
+    browser.click("Put");
+    browser.click("added");
+    browser.shows(&["History", "in the console"]);
+    browser.screenshot("keys");
+    assert_eq!(ok(member, &["--keyspace=shop", "get", "added"]), "added\nin the console\n");
+    assert_eq!(ok(member, &["get", "added"]), "");
+
+    browser.click("watch");
+    browser.shows(&["watchers in shop\nm2\t1"]);
+    ok(member, &["put", "event-of-default", "1"]);
+    ok(member, &["--keyspace=shop", "put", "event-of-shop", "2"]);
+    browser.shows(&["event-of-shop"]);
+    assert!(!browser.text().contains("event-of-default"));
+
+    // Each keyspace has its own users, and the page keeps a session for each.
+    ok(member, &["--keyspace=shop", "user", "add", "clerk:pw"]);
+    for (keyspace, root) in
+        [("--keyspace=shop", "root:of-shop"), ("--keyspace=default", "root:of-default")]
+    {
+        ok(member, &[keyspace, "user", "add", root]);
+        ok(member, &[keyspace, "auth", "enable"]);
+    }
+    // A tenant cannot list keyspaces, and types the name.
+    browser.go(&format!("{console}#keys"));
+    browser.fill("input[name=keyspace]", "typo");
+    browser.shows(&["keyspace not found"]);
+    browser.fill("input[name=keyspace]", "shop");
+    browser.shows(&["user name is empty"]);
+    browser.log_in("root", "of-shop");
+    browser.shows(&["key-of-shop"]);
+    browser.click("users");
+    browser.shows(&["clerk"]);
+    browser.screenshot("tenant");
+    let is_shop_alone = |file: &str| {
+        file.starts_with("quorate-shop-")
+            && file.contains("key-of-shop")
+            && !file.contains("key-of-default")
+    };
+    browser.click("backups");
+    assert!(is_shop_alone(&browser.download_snapshot()));
+
+    browser.click("keyspaces");
+    browser.shows(&["Cannot list the keyspaces"]);
+    browser.log_in("root", "of-default");
+    browser.click("shop");
+    browser.shows(&["key-of-shop"]);
+    // The cluster's root cannot read a tenant's keys in the console, but can export them.
+    browser.click("Sign out");
+    browser.shows(&["user name is empty"]);
+    browser.click("backups");
+    assert!(is_shop_alone(&browser.download_snapshot()));
+    browser.fill("select[name=keyspace]", "default");
+    browser.shows(&["root Sign out"]);
+    assert!(browser.download_snapshot().contains("key-of-default"));
 }
 
 #[test]

@@ -2,23 +2,56 @@
 //
 // Keys and values are strings of bytes (a character for each), as atob gives them; `shown` makes text of them.
 
-let token = sessionStorage.getItem('token') ?? '';
-export const user = () => sessionStorage.getItem('user') ?? '';
+/** @type {(name: string) => boolean} */
+export const isKeyspaceName = (name) => /^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$/.test(name);
 
-export async function signIn(name, password) {
-  token = '';
-  const answer = await ask('auth/authenticate', { name, password });
-  token = answer.token;
-  sessionStorage.setItem('token', token);
-  sessionStorage.setItem('user', name);
+/**
+ * The selected keyspace. It is part of the address, so that links and reloads keep it.
+ * @returns {string} Empty for the keyspace that the page's host and port lead to, normally the default one.
+ */
+export function keyspace() {
+  const name = new URLSearchParams(location.search).get('keyspace') ?? '';
+  // A malformed name is sent too: the member refuses it, instead of the page editing the default keyspace.
+  return name === 'default' ? '' : encodeURIComponent(name);
 }
 
-export function signOut() {
-  token = '';
-  sessionStorage.clear();
+/**
+ * @param {string} name
+ * @param {string} [hash] The tab to open.
+ */
+export function selectKeyspace(name, hash = location.hash) {
+  history.pushState(null, '', `${location.pathname}${name === 'default' ? '' : `?keyspace=${name}`}${hash}`);
+  dispatchEvent(new PopStateEvent('popstate'));
 }
 
-const request = (body) => ({ method: 'POST', body: JSON.stringify(body), headers: token ? { Authorization: token } : {} });
+// Each keyspace has its own users, so there is one session for each. `scope` is a value of `keyspace()`.
+/** @type {(item: string, scope: string) => string} */
+const stored = (item, scope) => (scope ? `${item}:${scope}` : item);
+/** @type {(scope?: string) => string} */
+export const user = (scope = keyspace()) => sessionStorage.getItem(stored('user', scope)) ?? '';
+
+/** @type {(name: string, password: string, scope: string) => Promise<void>} */
+export async function signIn(name, password, scope) {
+  signOut(scope);
+  const { token } = await ask('auth/authenticate', { name, password }, '', scope);
+  sessionStorage.setItem(stored('token', scope), token);
+  sessionStorage.setItem(stored('user', scope), name);
+}
+
+/** @param {string} scope */
+export function signOut(scope) {
+  for (const item of ['token', 'user']) sessionStorage.removeItem(stored(item, scope));
+}
+
+/** @type {(url: string, body: object, scope: string, signal?: AbortSignal) => Promise<Response>} */
+async function post(url, body, scope, signal) {
+  const token = sessionStorage.getItem(stored('token', scope));
+  const headers = { ...(token && { Authorization: token }), ...(scope && { 'Grpc-Metadata-Quorate-Keyspace': scope }) };
+  const response = await fetch(url, { method: 'POST', body: JSON.stringify(body), headers, signal });
+  // Nothing polls a named keyspace, so its token expires while the page is idle.
+  if (response.status === 401 && scope) signOut(scope);
+  return response;
+}
 
 // Who asks, or what for, is the reason; other errors are the member's.
 export class Refused extends Error {}
@@ -40,15 +73,22 @@ async function refused(response) {
 const patience = (base) => AbortSignal.timeout(base ? 2_000 : 10_000);
 
 // `base` is where the member is, if it is not the one that this page comes from.
-export async function ask(path, body = {}, base = '') {
-  const response = await fetch(`${base}/v3/${path}`, { ...request(body), signal: patience(base) });
+export async function ask(path, body = {}, base = '', scope = keyspace()) {
+  const response = await post(`${base}/v3/${path}`, body, scope, patience(base));
   return response.ok ? response.json() : refused(response);
 }
 
-// The messages of a stream, until it ends or `signal` ends it.
-export async function* stream(path, body, signal) {
-  const response = await fetch(`/v3/${path}`, { ...request(body), signal });
+/**
+ * A request about the cluster, whichever keyspace is selected.
+ * @type {(path: string, body?: object, base?: string) => Promise<any>}
+ */
+export const askCluster = (path, body = {}, base = '') => ask(path, body, base, '');
+
+// The messages of a stream, until it ends or `signal` ends it. `onHeaders` gets the headers of the response.
+export async function* stream(path, body, signal, { scope = keyspace(), onHeaders } = {}) {
+  const response = await post(`/v3/${path}`, body, scope, signal);
   if (!response.ok) await refused(response);
+  onHeaders?.(response.headers);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   // A long line comes in many pieces, which are put together once.
   let pieces = [];
@@ -72,6 +112,13 @@ export async function page(path, base = '') {
   const response = await fetch(base + path, { signal: patience(base) });
   return response.ok ? response.text() : refused(response);
 }
+
+/** @type {(text: string) => [name: string, labels: string, value: number][]} The lines of a metrics page. */
+export const metrics = (text) =>
+  text.split('\n').flatMap((line) => {
+    const parts = /^([a-z_]+)(?:\{(.*)\})? (\S+)$/.exec(line);
+    return parts ? [[parts[1], parts[2] ?? '', Number(parts[3].replace('+Inf', 'Infinity'))]] : [];
+  });
 
 const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 export const bytesOf = (text) => Uint8Array.from(text, (c) => c.charCodeAt(0));

@@ -1,15 +1,19 @@
 // The frame of the page: where one is, whether all is well, and who one is.
 
 import { html, render, useEffect, useReducer, useState } from './vendor/preact.js';
-import { Refused, fromHash, signIn, signOut, user } from './api.js';
+import { Refused, fromHash, keyspace, signIn, signOut, user } from './api.js';
 import { findings, follow, samples } from './survey.js';
 import { Cluster } from './cluster.js';
+import { healthFindings, pollHealth } from './health.js';
+import { Keyspaces, Selector } from './keyspaces.js';
 import { Keys } from './keys.js';
 import { Watch } from './watch.js';
 import { Users } from './users.js';
 import { Backups } from './backups.js';
 
-const ROOMS = { cluster: Cluster, keys: Keys, watch: Watch, users: Users, backups: Backups };
+const ROOMS = { cluster: Cluster, keyspaces: Keyspaces, keys: Keys, watch: Watch, users: Users, backups: Backups };
+// The other tabs are about the selected keyspace.
+const CLUSTER_TABS = ['cluster', 'keyspaces'];
 
 // #room/and the bytes that it is about.
 const place = () => {
@@ -17,20 +21,20 @@ const place = () => {
   return [ROOMS[room] ? room : 'cluster', fromHash(rest)];
 };
 
-function SignIn({ done, ...props }) {
+function SignIn({ done, scope, ...props }) {
   const [why, setWhy] = useState(props.why);
   const send = async (event) => {
     event.preventDefault();
     const { name, password } = Object.fromEntries(new FormData(event.target));
     try {
-      await signIn(name, password);
+      await signIn(name, password, scope);
       done();
     } catch (error) {
       setWhy(error.message);
     }
   };
   return html`<form class="card sign-in" onSubmit=${send}>
-    <h2>Sign in</h2>
+    <h2>Sign in${scope && ` to keyspace ${scope}`}</h2>
     <label>User <input name="name" required autofocus autocomplete="username" /></label>
     <label>Password <input name="password" type="password" autocomplete="current-password" /></label>
     ${why && html`<p class="bad">${why}</p>`}
@@ -41,31 +45,37 @@ function SignIn({ done, ...props }) {
 function App() {
   const [[room, rest], go] = useState(place());
   const [trouble, setTrouble] = useState(null);
+  const [health, setHealth] = useState(null);
   const [signsIn, setSignsIn] = useState(false);
   const [, again] = useReducer((n) => n + 1, 0);
   useEffect(() => {
     addEventListener('hashchange', () => go(place()));
+    addEventListener('popstate', () => go(place()));
+    pollHealth(setHealth);
     follow((error) => (setTrouble(error), again()));
   }, []);
   const now = samples.at(-1);
-  const wrong = now ? findings(now) : [];
+  const wrong = [...(health ? healthFindings(health) : []), ...(now ? findings(now) : [])];
+  const isClusterTab = CLUSTER_TABS.includes(room);
+  const scope = isClusterTab ? '' : keyspace();
   const Room = ROOMS[room];
   // Whoever has to sign in, or whose time is over.
   const isStranger = trouble instanceof Refused;
-  const verdict = isStranger ? ['', 'Sign in to see'] : trouble ? ['bad', 'No answer'] : !now ? ['', 'Asking'] : wrong.length ? ['bad', `${wrong.length} to look at`] : ['good', 'All is well'];
+  const verdict = isStranger ? ['', 'Sign in to see'] : trouble ? ['bad', trouble.isRunning ? 'Not serving' : 'No answer'] : !now || !health ? ['', 'Asking'] : wrong.length ? ['bad', `${wrong.length} to look at`] : ['good', 'All is well'];
   return html`
     <header>
       <a class="name" href="#cluster">Quorate</a>
       <a class="verdict ${verdict[0]}" href="#cluster" role="status">${verdict[1]}</a>
       <nav>${Object.keys(ROOMS).map((name) => html`<a href="#${name}" aria-current=${name === room ? 'page' : undefined}>${name}</a>`)}</nav>
-      <span class="who">${user()
-        ? html`${user()} <button class="quiet" onClick=${() => (signOut(), again())}>Sign out</button>`
+      ${!isClusterTab && html`<${Selector} health=${health} />`}
+      <span class="who">${user(scope)
+        ? html`${user(scope)} <button class="quiet" onClick=${() => (signOut(scope), again())}>Sign out</button>`
         : html`<button class="quiet" onClick=${() => setSignsIn(true)}>Sign in</button>`}</span>
     </header>
     <main>
-      ${trouble && !isStranger && html`<p class="card bad" role="alert">This member does not answer: ${trouble.message}</p>`}
-      ${(signsIn || isStranger) && html`<${SignIn} why=${isStranger ? trouble.message : ''} done=${() => (setSignsIn(false), setTrouble(null))} />`}
-      <${Room} key=${room} now=${now} wrong=${wrong} rest=${rest} who=${user()} />
+      ${trouble && !isStranger && html`<p class="card bad" role="alert">This member does not ${trouble.isRunning ? 'serve' : 'answer'}: ${trouble.message}</p>`}
+      ${(signsIn || (isStranger && !scope)) && html`<${SignIn} key=${`sign-in ${scope}`} scope=${scope} why=${isStranger && !scope ? trouble.message : ''} done=${() => (setSignsIn(false), scope || setTrouble(null))} />`}
+      <${Room} key=${`${room} ${scope}`} now=${now} health=${health} wrong=${wrong} rest=${rest} who=${user(scope)} />
     </main>`;
 }
 

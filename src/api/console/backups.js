@@ -1,15 +1,35 @@
 // A snapshot of the member that this page comes from, and the commands for what a browser is not made for.
 
 import { html, useState } from './vendor/preact.js';
-import { bytesOf, size, stream } from './api.js';
+import { bytesOf, keyspace, size, stream } from './api.js';
 import { Act, Command } from './parts.js';
 
-export function Backups({ now }) {
+/**
+ * @param {Headers} headers Of the response to a snapshot request.
+ * @returns {string} The keyspaces that the file lacks, in words; empty if it is complete.
+ */
+function missingKeyspaces(headers) {
+  const names = headers.get('grpc-metadata-quorate-keyspaces-missing')?.split(',').filter(Boolean) ?? [];
+  const count = Number(headers.get('grpc-metadata-quorate-keyspaces-left-out') ?? names.length);
+  if (count === 0) return '';
+  return `${count === 1 ? 'keyspace' : 'keyspaces'} ${names.join(', ')}${count > names.length ? ` and ${count - names.length} more` : ''}`;
+}
+
+export function Backups({ now, health, who }) {
+  const name = keyspace();
+  // The cluster's root can export a keyspace without being one of its users.
+  const exports = name && !who && health && !health.error;
   const [done, setDone] = useState(null);
+  const [missing, setMissing] = useState('');
   const save = async () => {
+    setMissing('');
+    let lacks = '';
+    /** @param {Headers} headers */
+    const onHeaders = (headers) => (lacks = missingKeyspaces(headers));
     const parts = [];
     let [got, all] = [0, 0];
-    for await (const { blob = '', remaining_bytes = 0 } of stream('maintenance/snapshot', {})) {
+    const messages = exports ? stream('keyspace/export', { name }, undefined, { scope: '' }) : stream('maintenance/snapshot', {}, undefined, { onHeaders });
+    for await (const { blob = '', remaining_bytes = 0 } of messages) {
       const part = bytesOf(atob(blob));
       parts.push(part);
       got += part.length;
@@ -20,16 +40,21 @@ export function Backups({ now }) {
     if (got !== all || got % 512 !== 32) throw new Error('the member stopped before the end: try again');
     const link = document.createElement('a');
     link.href = URL.createObjectURL(new Blob(parts));
-    link.download = `quorate-${new Date().toISOString().slice(0, 19).replaceAll(':', '')}.db`;
+    link.download = `quorate-${name && `${name}-`}${new Date().toISOString().slice(0, 19).replaceAll(':', '')}${lacks && '-incomplete'}.db`;
     link.click();
+    setMissing(lacks);
     setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
   };
   return html`<section class="card"><h2>Save a snapshot</h2>
-      <p>All keys, leases, users and roles as they are now${now && ` (revision ${now.own.revision})`}. etcd's tools take the file as well.</p>
+      <p>${name ? `The keys, leases, users and roles of keyspace ${name} alone` : `Every keyspace with its keys, leases, users and roles as they are now${now ? ` (the default keyspace is at revision ${now.own.revision})` : ''}`}. etcd's tools take the file as well.</p>
       <p><${Act} label="Save a snapshot" run=${save} /></p>
-      ${done && html`<p><progress value=${done.got} max=${done.all}></progress> ${size(done.got)} of ${size(done.all)}</p>`}</section>
-    <section class="card"><h2>Go back to one</h2><p>On each member's machine, while it is stopped:</p>
-      <${Command}>quorate utl snapshot restore FILE --name NAME --data-dir DIR --initial-cluster ...<//></section>
+      ${done && html`<p><progress value=${done.got} max=${done.all}></progress> ${size(done.got)} of ${size(done.all)}</p>`}
+      ${missing && html`<p class="bad" role="alert">The snapshot is incomplete: it lacks ${missing}, which could not be reached.${' '}
+        Restoring it needs <code>--allow-incomplete</code>.</p>`}</section>
+    <section class="card"><h2>Go back to one</h2>${name
+      ? html`<p>As a new keyspace, while the cluster runs:</p><${Command}>quorate ctl keyspace restore NEW-NAME FILE<//>`
+      : html`<p>On each member's machine, while it is stopped:</p>
+      <${Command}>quorate utl snapshot restore FILE --name NAME --data-dir DIR --initial-cluster ...<//>`}</section>
     <section class="card"><h2>Every revision, all the time</h2>
       <${Command}>quorate utl backup run DIRECTORY --endpoints ...<//></section>`;
 }

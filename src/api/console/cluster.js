@@ -1,7 +1,7 @@
 // The members side by side, what is wrong, and how the last minutes went.
 
 import { html, useEffect, useRef } from './vendor/preact.js';
-import { ask, count, hex, size } from './api.js';
+import { askCluster, count, hex, size } from './api.js';
 import { samples } from './survey.js';
 import { Act } from './parts.js';
 
@@ -47,7 +47,7 @@ function Member({ member, newest, leader }) {
   const role = member.learner ? 'learner' : member.leads ? 'leader' : member.answers ? 'follower' : '';
   if (!member.answers) {
     return html`<tr><th>${member.name}<small>${hex(member.id)}</small></th>
-      <td colspan="8" class=${member.active ? '' : 'bad'} title=${member.why}>${member.active ? 'up, not reached from here' : 'away'}</td></tr>`;
+      <td colspan="8" class=${member.active && !member.isRunning ? '' : 'bad'} title=${member.why}>${member.isRunning ? 'running, but not serving' : member.active ? 'up, not reached from here' : 'away'}</td></tr>`;
   }
   const [used, quota] = [Number(status.dbSizeInUse ?? 0), Number(status.dbSizeQuota ?? 0)];
   return html`<tr>
@@ -60,17 +60,18 @@ function Member({ member, newest, leader }) {
     <td data-name="sync">${member.syncMs === null ? '' : `${member.syncMs.toPrecision(2)} ms`}</td>
     <td data-name="version">${status.version}</td>
     <td>${!member.leads && !member.learner && leader && html`<${Act} quiet label="Let it lead" sure="Really let ${member.name} lead?"
-      run=${() => ask('maintenance/transfer-leadership', { targetID: member.id }, leader.base)} />`}</td>
+      run=${() => askCluster('maintenance/transfer-leadership', { targetID: member.id }, leader.base)} />`}</td>
   </tr>`;
 }
 
 export function Cluster({ now, wrong }) {
-  if (!now) return html`<p>Asking the members …</p>`;
+  const problems = wrong.length > 0 && html`<section class="card wrong"><h2>To look at</h2><ul>${wrong.map(([what, help, alarm]) => html`<li>
+      <strong>${what}</strong>: ${help}.
+      ${alarm && html` <${Act} label="Disarm" run=${() => askCluster('maintenance/alarm', { action: 'DEACTIVATE', ...alarm })} />`}</li>`)}</ul></section>`;
+  if (!now) return problems || html`<p>Asking the members …</p>`;
   const leader = now.members.find((member) => member.leads);
   return html`
-    ${wrong.length > 0 && html`<section class="card wrong"><h2>To look at</h2><ul>${wrong.map(([what, help, alarm]) => html`<li>
-      <strong>${what}</strong>: ${help}.
-      ${alarm && html` <${Act} label="Disarm" run=${() => ask('maintenance/alarm', { action: 'DEACTIVATE', ...alarm })} />`}</li>`)}</ul></section>`}
+    ${problems}
     <section class="card scrolls members"><h2>Members <small>of cluster ${hex(now.own.cluster_id)}, revision ${count(now.own.revision)}</small></h2>
       <table><thead><tr><th>member</th><th>role</th><th>term</th><th>entries behind</th><th>store</th><th>requests</th><th>sync, 99 of 100</th><th>version</th><th></th></tr></thead>
       <tbody>${now.members.map((member) => html`<${Member} key=${member.id} member=${member} leader=${leader} />`)}</tbody></table></section>

@@ -1,7 +1,7 @@
 // Keys as folders, divided at slashes. However many there are, only what is shown is asked for.
 
 import { html, useEffect, useMemo, useRef, useState } from './vendor/preact.js';
-import { after, ask, bytesOf, count, fromText, hex, isText, range, shown, size, stream, toHash } from './api.js';
+import { after, ask, bytesOf, count, fromText, hex, isText, keyspace, range, shown, size, stream, toHash } from './api.js';
 import { Act, Command } from './parts.js';
 
 const SHOWN = 100;
@@ -151,7 +151,7 @@ function Key({ name, changed, draft, setDraft }) {
         <dt>created</dt><dd>revision ${count(kv.create_revision)}</dd><dt>changed</dt><dd>revision ${count(kv.mod_revision)}</dd>
         ${lease && html`<dt>lease</dt><dd>${hex(kv.lease)}, ${lease.TTL} of ${lease.grantedTTL} s left</dd>`}</dl>
       ${(draft === null || isOther) && html`<pre class="value">${text}</pre>`}
-      ${value.startsWith('k8s\0') && html`<${Command}>quorate ctl get ${quoted} --as yaml<//>`}`}
+      ${value.startsWith('k8s\0') && html`<${Command}>quorate ctl ${keyspace() && `--keyspace=${keyspace()} `}get ${quoted} --as yaml<//>`}`}
     ${draft !== null && html`${isOther && html`<p class="bad">Above is what it is now, below what you have written.</p>`}
       <textarea rows="12" value=${draft} onInput=${(e) => setDraft(e.target.value)}></textarea>`}
     <p>${draft !== null

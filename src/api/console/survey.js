@@ -1,6 +1,6 @@
 // What all members say of themselves, every two seconds, and what is wrong with it.
 
-import { ask, hex, page, size } from './api.js';
+import { Refused, askCluster, hex, keyspace, metrics, page, size } from './api.js';
 
 const EVERY_MS = 2_000;
 const KEPT = 150;
@@ -9,17 +9,12 @@ const MINUTE = 30;
 // As in cli/src/ctl/diagnose.rs.
 const LAG_MAX = 5_000;
 const SYNC_MAX_MS = 50;
+const DISK_FULL = 'quorate: NOSPACE on this member: ';
 
 /// Oldest first.
 export const samples = [];
 const places = new Map();
 
-// Lines of a metrics page as [name, labels, value].
-const metrics = (text) =>
-  text.split('\n').flatMap((line) => {
-    const parts = /^([a-z_]+)(?:\{(.*)\})? (\S+)$/.exec(line);
-    return parts ? [[parts[1], parts[2] ?? '', Number(parts[3].replace('+Inf', 'Infinity'))]] : [];
-  });
 const sum = (lines, name, part = '') =>
   lines.reduce((all, [n, labels, value]) => (n === name && labels.includes(part) ? all + value : all), 0);
 const buckets = (lines, name) =>
@@ -37,7 +32,9 @@ function p99(now, past) {
 }
 
 async function told(base) {
-  const [status, text] = await Promise.all([ask('maintenance/status', {}, base), page('/metrics', base)]);
+  const [status, text] = await Promise.all([askCluster('maintenance/status', {}, base).catch((error) => error), page('/metrics', base)]);
+  // Its metrics have answered, so the member runs. After a crash it refuses requests until it has caught up.
+  if (status instanceof Error) throw Object.assign(status, { isRunning: !(status instanceof Refused) });
   const begun = performance.now();
   const reads = await page('/readyz/linearizable_read', base).then(() => true, () => false);
   return { status, lines: metrics(text), readMs: reads ? performance.now() - begun : null };
@@ -64,7 +61,7 @@ async function reach(member, own) {
 
 async function look(past) {
   const own = await told('');
-  const { members } = await ask('cluster/member/list');
+  const { members } = await askCluster('cluster/member/list');
   // To ask for them by their RPC is an entry in the log each time.
   const alarms = own.lines.flatMap(([name, labels]) => {
     const alarm = name === 'etcd_debugging_server_alarms' && /alarm_type="(\w+)",server_id="(\w+)"/.exec(labels);
@@ -90,6 +87,7 @@ async function look(past) {
         syncMs: p99(syncs, earlier?.members.find(({ id }) => id === row.id)?.syncs),
         streams: sum(lines, 'etcd_debugging_mvcc_watch_stream_total'),
         watchers: sum(lines, 'etcd_debugging_mvcc_watcher_total'),
+        selected: { keyspace: keyspace(), watchers: lines.find(([name, labels]) => name === 'quorate_keyspace_watchers' && labels === `keyspace="${keyspace()}"`)?.[2] },
         slow: sum(lines, 'etcd_debugging_mvcc_slow_watcher_total'),
         sent: sum(lines, 'etcd_debugging_mvcc_events_total'),
       });
@@ -97,7 +95,7 @@ async function look(past) {
       // The member that answers knows whether the other one is there.
       const active = own.lines.some(([name, labels, value]) =>
         name === 'etcd_network_active_peers' && labels.includes(`Remote="${hex(row.id)}"`) && value > 0);
-      return Object.assign(row, { answers: false, active, why: error.message });
+      return Object.assign(row, { answers: false, active, isRunning: error.isRunning, why: error.message });
     }
   });
   const sample = { at, own: own.status.header, alarms, troubled, members: await Promise.all(rows) };
@@ -127,7 +125,10 @@ export function findings({ members, alarms, troubled }) {
   const found = [];
   const voters = members.filter((m) => !m.learner);
   const away = voters.filter((m) => !m.answers && !m.active);
-  for (const m of members.filter((m) => !m.answers && !m.active)) {
+  for (const m of members.filter((m) => m.isRunning)) {
+    found.push([`${m.name} is running, but does not serve`, 'after a crash it must catch up first; its /readyz says what it waits for']);
+  }
+  for (const m of members.filter((m) => !m.answers && !m.active && !m.isRunning)) {
     if (m.known.name) found.push([`${m.name} is away`, 'look whether its process runs and what the last lines of its log say']);
     else found.push([`${hex(m.id)} was added and never started`, 'start it with what "member add" has printed, or remove it']);
   }
@@ -144,6 +145,9 @@ export function findings({ members, alarms, troubled }) {
   for (const m of members.filter((m) => m.answers)) {
     const [used, quota] = [Number(m.status.dbSizeInUse ?? 0), Number(m.status.dbSizeQuota ?? 0)];
     if (quota && used > quota * 0.8) found.push([`${m.name} holds ${size(used)} of ${size(quota)}`, 'compact, or raise --quota-backend-bytes']);
+    for (const error of (m.status.errors ?? []).filter((error) => error.startsWith(DISK_FULL))) {
+      found.push([`${m.name} has a full disk`, error.slice(DISK_FULL.length).replace(/\.$/, '')]);
+    }
     const isLed = members.some((other) => other.leads);
     if (isLed && !m.learner && m.readMs === null) found.push([`${m.name} answers, but does not get through to a leader`, 'the others must reach it at its peer URL, and it them']);
     if (m.lag > LAG_MAX) found.push([`${m.name} is ${m.lag} entries behind`, 'its disk, processor or network is slower than the others\'']);

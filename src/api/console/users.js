@@ -1,7 +1,7 @@
 // Who may sign in, and what they may do.
 
 import { html, useEffect, useState } from './vendor/preact.js';
-import { after, ask, shown, user } from './api.js';
+import { after, ask, keyspace, shown, user } from './api.js';
 import { Command } from './parts.js';
 
 const DOES = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
@@ -34,10 +34,11 @@ export function Users({ who }) {
   useEffect(() => (setWhy(''), void look().then(set, (error) => setWhy(error.message))), [who]);
   if (why) return html`<section class="card"><h2>Users</h2><p class="bad" role="alert">${why}</p><p>Sign in to see what you may do; root sees everybody.</p></section>`;
   if (!seen) return html`<p>…</p>`;
+  const ctl = keyspace() ? `quorate ctl --keyspace=${keyspace()}` : 'quorate ctl';
   const may = (role) => (role === 'root' ? 'everything' : seen.roles.find((one) => one.role === role)?.perm.map((perm) => `${DOES[perm.permType ?? 'READ']} ${what(perm)}`).join(', '));
   return html`<section class="card scrolls"><h2>Users</h2>
       <p>${seen.enabled ? 'Whoever asks for keys has to sign in.' : 'Nobody has to sign in: whoever reaches the port may do everything.'}</p>
-      ${!seen.enabled && html`<${Command}>quorate ctl user add root${'\n'}quorate ctl auth enable<//>`}
+      ${!seen.enabled && html`<${Command}>${ctl} user add root${'\n'}${ctl} auth enable<//>`}
       <table><thead><tr><th>user</th><th>roles</th></tr></thead><tbody>${seen.people.map(({ name, roles }) => html`<tr><th>${name}</th><td>${roles.join(', ') || 'none'}</td></tr>`)}</tbody></table></section>
     <section class="card scrolls"><h2>Roles</h2>
       <table><thead><tr><th>role</th><th>may</th></tr></thead><tbody>${seen.roles.map(({ role }) => html`<tr><th>${role}</th><td>${may(role) || 'nothing'}</td></tr>`)}</tbody></table></section>`;

@@ -1,7 +1,7 @@
 // Who watches, and what happens to keys while one looks on.
 
 import { html, useEffect, useState } from './vendor/preact.js';
-import { count, fromText, range, shown, stream, toHash } from './api.js';
+import { count, fromText, keyspace, range, shown, stream, toHash } from './api.js';
 
 const KEPT = 200;
 
@@ -26,10 +26,20 @@ function Live({ prefix }) {
       ${type === 'DELETE' ? html`<i>deleted</i>` : html`<code>${shown(atob(kv.value ?? '')).slice(0, 200)}</code>`}</li>`)}</ol>`;
 }
 
+/**
+ * For a named keyspace the members report only the number of watchers, and only where it has a replica.
+ * @param {{members: {name: string, selected?: {keyspace: string, watchers?: number}}[]}} props
+ */
+function KeyspaceWatchers({ members }) {
+  const hosts = members.filter(({ selected }) => selected?.keyspace === keyspace() && selected.watchers !== undefined);
+  return html`<table><thead><tr><th>member</th><th>watchers in ${keyspace()}</th></tr></thead>
+    <tbody>${hosts.map(({ name, selected }) => html`<tr><th>${name}</th><td>${count(selected.watchers)}</td></tr>`)}</tbody></table>`;
+}
+
 export function Watch({ now, rest, who }) {
   return html`<section class="card scrolls"><h2>Watchers</h2>
-      <table><thead><tr><th>member</th><th>watchers</th><th>streams</th><th>that lag</th><th>events sent</th></tr></thead>
-      <tbody>${now?.members.filter((m) => m.answers).map((m) => html`<tr><th>${m.name}</th><td>${count(m.watchers)}</td><td>${count(m.streams)}</td><td>${count(m.slow)}</td><td>${count(m.sent)}</td></tr>`)}</tbody></table></section>
+      ${keyspace() ? html`<${KeyspaceWatchers} members=${now?.members ?? []} />` : html`<table><thead><tr><th>member</th><th>watchers</th><th>streams</th><th>that lag</th><th>events sent</th></tr></thead>
+      <tbody>${now?.members.filter((m) => m.answers).map((m) => html`<tr><th>${m.name}</th><td>${count(m.watchers)}</td><td>${count(m.streams)}</td><td>${count(m.slow)}</td><td>${count(m.sent)}</td></tr>`)}</tbody></table>`}</section>
     <section class="card"><h2>As it happens</h2>
       <form class="path" onSubmit=${(e) => (e.preventDefault(), (location.hash = `watch/${toHash(fromText(e.target.prefix.value))}`))}>
         <input name="prefix" placeholder="keys that begin with …" aria-label="prefix" key=${rest} defaultValue=${shown(rest)} /> <button>Watch</button></form>

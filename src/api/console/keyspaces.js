@@ -1,0 +1,73 @@
+// The keyspaces tab, and the selector that says which keyspace the keys, watch, users and backups tabs use.
+
+import { html, useState } from './vendor/preact.js';
+import { count, isKeyspaceName, keyspace, selectKeyspace, size } from './api.js';
+import { PROBLEMS } from './health.js';
+import { Command } from './parts.js';
+
+/** @typedef {import('./health.js').Health} Health */
+/** @typedef {import('./health.js').Keyspace} Keyspace */
+
+const PAGE_ROWS = 100;
+const STATES = [...Object.keys(PROBLEMS), 'healthy'];
+
+/**
+ * A drop-down for a user who may list the keyspaces; a text field for a tenant, who may not.
+ * @param {{health: ?Health}} props
+ */
+export function Selector({ health }) {
+  const selected = keyspace() || 'default';
+  // The page's own address already leads to one named keyspace.
+  if (!health || health.error?.message.includes('ask in the default keyspace')) return null;
+  if (health.error) {
+    /** @param {Event & {target: HTMLInputElement}} event */
+    const enter = ({ target }) => {
+      const name = target.value.trim() || 'default';
+      target.setCustomValidity(isKeyspaceName(name) ? '' : 'A keyspace name has up to 63 of a-z, 0-9 and inner hyphens');
+      if (target.reportValidity()) selectKeyspace(name);
+    };
+    return html`<label class="selector">Keyspace <input name="keyspace" key=${selected} defaultValue=${selected} onChange=${enter} /></label>`;
+  }
+  const names = new Set(['default', ...health.keyspaces.map(({ name }) => name), selected]);
+  return html`<label class="selector">Keyspace <select name="keyspace" value=${selected} onChange=${(event) => selectKeyspace(event.target.value)}>
+    ${[...names].map((name) => html`<option key=${name} value=${name}>${name}</option>`)}</select></label>`;
+}
+
+/** @param {{row: Keyspace}} props */
+function Row({ row: { name, state, phase = 'serving', replicas, reachable, hosts, unreachable, quota, usage } }) {
+  const words = [phase !== 'serving' && phase, state !== 'healthy' && state].filter(Boolean).join(', ') || 'serving';
+  const tone = state === 'healthy' ? (phase === 'serving' ? 'good' : '') : state === 'under-replicated' ? 'warn' : 'bad';
+  return html`<tr>
+    <th><button class="link" aria-pressed=${name === keyspace()} onClick=${() => selectKeyspace(name, '#keys')}>${name}</button></th>
+    <td class=${tone}>${words}</td>
+    ${hosts ? html`
+      <td>${reachable} of ${replicas} <small>on ${hosts.join(', ') || 'every member'}</small>
+        ${unreachable.length > 0 && html` <small class="bad">unreachable: ${unreachable.join(', ')}</small>`}</td>
+      <td>${usage ? count(usage.keys) : 'unknown'}</td>
+      <td>${usage ? size(usage.bytes) : 'unknown'}</td>
+      <td>${quota ? size(quota) : 'none'} ${quota > 0 && usage && html`<meter value=${usage.bytes} max=${quota} high=${quota * 0.8} optimum="0"></meter>`}</td>`
+    : html`<td colspan="4">unknown</td>`}
+  </tr>`;
+}
+
+/** @param {{health: ?Health}} props */
+export function Keyspaces({ health }) {
+  const [filter, setFilter] = useState('');
+  const [limit, setLimit] = useState(PAGE_ROWS);
+  if (!health) return html`<p>Loading the keyspaces …</p>`;
+  const { keyspaces, error } = health;
+  const rows = keyspaces.filter(({ name }) => name.includes(filter.trim()));
+  rows.sort((a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state));
+  return html`<section class="card scrolls keyspaces"><h2>Keyspaces <small>besides the default one, as this member sees them; unhealthy ones first</small></h2>
+    ${error && html`<p class="bad" role="alert">Cannot list the keyspaces: ${error.message}</p>
+      <p>The list needs the root role in the default keyspace, and a member that serves requests.
+        ${keyspaces.length > 0 && ' These keyspaces are unhealthy according to /metrics:'}</p>`}
+    ${!error && keyspaces.length === 0 && html`<p>There is only the default keyspace. To create another:</p><${Command}>quorate ctl keyspace create NAME<//>`}
+    ${keyspaces.length > 0 && html`
+      <input name="filter" placeholder="filter by name …" aria-label="filter by name" value=${filter} onInput=${(event) => setFilter(event.target.value)} />
+      <table><thead><tr><th>keyspace</th><th>state</th><th>replicas reachable</th><th>keys</th><th>size</th><th>quota</th></tr></thead>
+      <tbody>${rows.slice(0, limit).map((row) => html`<${Row} key=${row.name} row=${row} />`)}</tbody></table>
+      ${rows.length === 0 && html`<p>No keyspace has that in its name.</p>`}
+      ${rows.length > limit && html`<p>${count(limit)} of ${count(rows.length)} <button class="quiet" onClick=${() => setLimit(limit + PAGE_ROWS)}>More</button></p>`}`}
+  </section>`;
+}
