@@ -11,7 +11,7 @@ use super::page::{
 use crate::io::File;
 use crate::types::StorageError;
 use bytes::Bytes;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Page sizes that bbolt knows.
 const PAGE_BYTES_MIN: usize = 1 << 10;
@@ -25,6 +25,8 @@ pub struct Reader {
     file: Arc<dyn File>,
     page_bytes: usize,
     meta: Meta,
+    /// The root bucket's entries in order, once they are needed. A snapshot has ten for each keyspace.
+    root: Arc<OnceLock<Vec<Entry>>>,
 }
 
 impl Reader {
@@ -54,7 +56,7 @@ impl Reader {
             return Err(corrupt(0, "a page size", page_bytes.to_string()));
         }
         match meta.pages.checked_mul(page_bytes as u64) {
-            Some(all) if all <= len => Ok(Reader { file, page_bytes, meta }),
+            Some(all) if all <= len => Ok(Reader { file, page_bytes, meta, root: Arc::default() }),
             _ => {
                 let expected = format!("{} pages of {page_bytes} bytes", meta.pages);
                 Err(corrupt(len, &expected, "the end of the file".into()))
@@ -72,37 +74,42 @@ impl Reader {
         StorageError::corrupt(self.file.path(), offset, expected, found)
     }
 
+    fn root(&self) -> Result<&[Entry], StorageError> {
+        if let Some(entries) = self.root.get() {
+            return Ok(entries);
+        }
+        let mut cursor = Cursor::new(self.clone(), self.meta.root)?;
+        let mut entries = Vec::new();
+        while let Some(entry) = cursor.next_flagged()? {
+            entries.push(entry);
+        }
+        Ok(self.root.get_or_init(|| entries))
+    }
+
     /// The names of the buckets, ascending.
     pub fn buckets(&self) -> Result<Vec<Bytes>, StorageError> {
-        let mut cursor = Cursor::new(self.clone(), self.meta.root)?;
-        let mut names = Vec::new();
-        while let Some((name, _, _)) = cursor.next_flagged()? {
-            names.push(name);
-        }
-        Ok(names)
+        Ok(self.root()?.iter().map(|(name, ..)| name.clone()).collect())
     }
 
     /// The entries of a bucket; of one that does not exist there are none.
     pub fn bucket(&self, name: &[u8]) -> Result<Cursor, StorageError> {
-        let mut cursor = Cursor::new(self.clone(), self.meta.root)?;
-        while let Some((found, value, flags)) = cursor.next_flagged()? {
-            if found != name {
-                continue;
-            }
-            if flags & IS_BUCKET == 0 || value.len() < BUCKET_BYTES {
-                return Err(self.corrupt(self.meta.root, "a bucket", "another value"));
-            }
-            let root = u64_at(&value, 0);
-            if root != 0 {
-                return Cursor::new(self.clone(), root);
-            }
-            let page = self.parse(0, value.slice(BUCKET_BYTES..))?;
-            if !page.is_leaf {
-                return Err(self.corrupt(self.meta.root, "a leaf in place", "a branch"));
-            }
-            return Ok(Cursor { reader: self.clone(), path: vec![page], last: None });
+        let buckets = self.root()?;
+        let Ok(at) = buckets.binary_search_by(|(found, ..)| found[..].cmp(name)) else {
+            return Ok(Cursor { reader: self.clone(), path: Vec::new(), last: None });
+        };
+        let (_, value, flags) = &buckets[at];
+        if flags & IS_BUCKET == 0 || value.len() < BUCKET_BYTES {
+            return Err(self.corrupt(self.meta.root, "a bucket", "another value"));
         }
-        Ok(Cursor { reader: self.clone(), path: Vec::new(), last: None })
+        let root = u64_at(value, 0);
+        if root != 0 {
+            return Cursor::new(self.clone(), root);
+        }
+        let page = self.parse(0, value.slice(BUCKET_BYTES..))?;
+        if !page.is_leaf {
+            return Err(self.corrupt(self.meta.root, "a leaf in place", "a branch"));
+        }
+        Ok(Cursor { reader: self.clone(), path: vec![page], last: None })
     }
 
     /// The last entry of a bucket, by one way down.
