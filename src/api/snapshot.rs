@@ -93,7 +93,7 @@ pub async fn of_cluster(
     if !missing.is_empty() {
         let named = &missing[..missing.len().min(MISSING_NAMES_MAX)];
         tracing::warn!(
-            "left-out" = missing.len(),
+            count = missing.len(),
             missing = MissingKeyspace::list(named),
             "the snapshot is incomplete"
         );

@@ -1,6 +1,8 @@
 //! The commands of docs/recovery and docs/migration.md, run as they stand: the example cluster's, then
 //! the page's.
 
+mod snapshots;
+
 use crate::harness::named_etcd;
 use crate::pages::{commands, runs, works};
 
@@ -17,6 +19,11 @@ fn majority() {
 #[test]
 fn from_a_backup() {
     works("recovery/from-a-backup.md", "127.3.3");
+}
+
+#[test]
+fn store_file() {
+    works("recovery/store-file.md", "127.3.41");
 }
 
 #[test]

@@ -10,9 +10,9 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::KeyspaceExportRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::backup::{self, MissingKeyspace};
+use quorate::backup::{self, MissingKeyspace, Source};
 use quorate::io::{Disk, OpenMode, OsDisk};
-use quorate::node::RestoreSource as _;
+use quorate::node::{RestoreError, RestoreSource as _};
 use ring::digest::{Context, SHA256};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,18 +45,30 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Don
     let endpoints = ctl.connection.all().await?;
     let endpoint = endpoints.first().ok_or_else(|| Failure::usage("no endpoint is given"))?;
     let member = ctl.connection.stream_channel(endpoint).await?;
-    let done = download(member, keyspace, partial).await.and_then(|fetched| {
+    let done = download(member, keyspace, partial).await.and_then(|downloaded| {
+        let saved = open(partial).map_err(|error| error.to_string())?;
+        let incomplete =
+            why_incomplete(&saved, downloaded.left_out).map_err(|it| it.to_string())?;
         let name = || {
+            // A scheduled job that always writes the same name must not lose its last complete backup.
+            let is_complete = |old: Source| old.missing().is_ok_and(|missing| missing.is_empty());
+            if incomplete.is_some() && open(&file).is_ok_and(is_complete) {
+                OsDisk.rename(&file, &beside(&file, "previous"))?;
+                eprintln!("The earlier snapshot is kept as {}.previous", named.display());
+            }
             OsDisk.rename(partial, &file)?;
             OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/")))
         };
-        name().map(|()| fetched).map_err(|error| error.to_string())
+        name().map_err(|error| error.to_string())?;
+        Ok((downloaded.version, incomplete))
     });
     if done.is_err() {
         let _ = OsDisk.unlink(partial);
     }
-    let Downloaded { version, left_out } = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
-    check_complete(&file, left_out)?;
+    let (version, incomplete) = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
+    if let Some(why) = incomplete {
+        return Err(format!("{} was saved, but it is incomplete: {why}", named.display()).into());
+    }
     say!("Snapshot saved at {}", named.display());
     if !version.is_empty() {
         say!("Server version {version}");
@@ -64,28 +76,27 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Don
     Ok(())
 }
 
-/// Fails if the saved file lacks keyspaces, of which the member has announced `left_out`.
-fn check_complete(file: &Path, left_out: u64) -> Done {
-    let saved = backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)?;
+fn open(file: &Path) -> Result<Source, RestoreError> {
+    backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)
+}
+
+/// Prints the snapshot's warnings, and returns what it lacks. The member has announced `left_out` keyspaces.
+fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, RestoreError> {
     saved.warnings()?.iter().for_each(|warning| eprintln!("Warning: {warning}"));
-    let (missing, file) = (saved.missing()?, file.display());
+    let missing = saved.missing()?;
     if !missing.is_empty() {
-        return Err(format!(
-            "{file} was saved, but it is incomplete: it lacks {}. Take another snapshot when that is \
-             resolved, or at a member that has a replica; restoring this one needs --allow-incomplete",
+        return Ok(Some(format!(
+            "it lacks {}. Take another snapshot when that is resolved, or at a member that has a \
+             replica; restoring this one needs --allow-incomplete",
             MissingKeyspace::list(&missing)
-        )
-        .into());
+        )));
     }
-    if left_out > 0 {
-        return Err(format!(
-            "{file} was saved, but it is incomplete: {left_out} keyspaces live on other members, and \
-             this member's release does not include them. Ask an upgraded member, or save them with \
-             `keyspace export`"
+    Ok((left_out > 0).then(|| {
+        format!(
+            "{left_out} keyspaces live on other members, and this member's release does not include \
+             them. Ask an upgraded member, or save them with `keyspace export`"
         )
-        .into());
-    }
-    Ok(())
+    }))
 }
 
 struct Downloaded {

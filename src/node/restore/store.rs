@@ -92,6 +92,7 @@ impl StoreSource {
             )),
             None => {}
         }
+        source.warnings.extend(source.check_initialized().err().map(|error| error.to_string()));
         Ok(source)
     }
 
