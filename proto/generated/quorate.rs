@@ -386,6 +386,133 @@ impl ::prost::Name for SitesResponse {
         "/quorate.SitesResponse".into()
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceProbeRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Unless 0, the keyspace must have this ID.
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+    /// If the replica has a leader and is still at this applied index, answer `unchanged` without a read barrier.
+    #[prost(uint64, tag = "3")]
+    pub unless_applied: u64,
+    /// Also return the leases and the users, unless the caller has them by the next two fields.
+    #[prost(bool, tag = "4")]
+    pub details: bool,
+    #[prost(fixed64, tag = "5")]
+    pub leases_digest: u64,
+    #[prost(uint64, tag = "6")]
+    pub users_version: u64,
+    /// Without details: return those of these leases that exist.
+    #[prost(int64, repeated, tag = "7")]
+    pub lease_ids: ::prost::alloc::vec::Vec<i64>,
+    /// Also compute Maintenance.HashKV at this revision.
+    #[prost(int64, optional, tag = "8")]
+    pub hash_revision: ::core::option::Option<i64>,
+}
+impl ::prost::Name for KeyspaceProbeRequest {
+    const NAME: &'static str = "KeyspaceProbeRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceProbeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceProbeRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyspaceProbeResponse {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    /// If set, the other fields are not.
+    #[prost(bool, tag = "2")]
+    pub unchanged: bool,
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    #[prost(int64, tag = "4")]
+    pub compact_revision: i64,
+    #[prost(uint64, tag = "5")]
+    pub applied_index: u64,
+    #[prost(fixed64, tag = "6")]
+    pub leases_digest: u64,
+    #[prost(message, repeated, tag = "7")]
+    pub leases: ::prost::alloc::vec::Vec<KeyspaceLease>,
+    #[prost(uint64, tag = "8")]
+    pub users_version: u64,
+    /// Users and roles as the store encodes them, password hashes included.
+    #[prost(message, repeated, tag = "9")]
+    pub users: ::prost::alloc::vec::Vec<KeyspaceRow>,
+    #[prost(uint32, tag = "10")]
+    pub hash: u32,
+    /// For the default keyspace: a number for each member that changes when its data directory is created or restored.
+    #[prost(fixed64, repeated, tag = "11")]
+    pub members: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for KeyspaceProbeResponse {
+    const NAME: &'static str = "KeyspaceProbeResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceProbeResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceProbeResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceLease {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    /// As granted, in seconds.
+    #[prost(int64, tag = "2")]
+    pub ttl: i64,
+}
+impl ::prost::Name for KeyspaceLease {
+    const NAME: &'static str = "KeyspaceLease";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceLease".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceLease".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceRow {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for KeyspaceRow {
+    const NAME: &'static str = "KeyspaceRow";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceRow".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceFollowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Unless 0, the keyspace must have this ID.
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+    #[prost(int64, tag = "3")]
+    pub start_revision: i64,
+}
+impl ::prost::Name for KeyspaceFollowRequest {
+    const NAME: &'static str = "KeyspaceFollowRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.KeyspaceFollowRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.KeyspaceFollowRequest".into()
+    }
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum KeyspacePhase {
@@ -467,7 +594,9 @@ crate::api::grpc::service! {
     status(KeyspaceStatusRequest) -> KeyspaceStatusResponse; "Change"
     change(KeyspaceChangeRequest) -> Keyspace; "Delete" delete(KeyspaceDeleteRequest) ->
     KeyspaceDeleteResponse; "Load" load(KeyspaceLoadRequest) -> Keyspace; "Sites"
-    sites(SitesRequest) -> SitesResponse; } server_stream { "Export"
-    export(KeyspaceExportRequest) -> crate ::api::proto::etcdserverpb::SnapshotResponse;
-    } bidi_stream {}
+    sites(SitesRequest) -> SitesResponse; "Probe" probe(KeyspaceProbeRequest) ->
+    KeyspaceProbeResponse; } server_stream { "Export" export(KeyspaceExportRequest) ->
+    crate ::api::proto::etcdserverpb::SnapshotResponse; "Follow"
+    follow(KeyspaceFollowRequest) -> crate ::api::proto::etcdserverpb::WatchResponse; }
+    bidi_stream {}
 }

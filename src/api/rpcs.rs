@@ -151,6 +151,8 @@ pub static RPCS: &[Rpc] = &[
     Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Export") },
     cluster(Access::AdminNow, "/quorate.Keyspaces/Load"),
     cluster(Access::AdminNow, "/quorate.Keyspaces/Sites"),
+    cluster(Access::Admin, "/quorate.Keyspaces/Probe"),
+    Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Follow") },
 ];
 
 /// The watch stream, whose messages its service counts.

@@ -215,7 +215,7 @@ impl NodeHandle {
 
     /// Refuses a watcher too many.
     pub fn check_watchers(&self) -> Result<(), ApiError> {
-        let watchers = || lock(&self.slot.watches).watcher_count() as u64;
+        let watchers = || lock(&self.slot.watches).limited_watcher_count() as u64;
         let full = self.share().filter(|share| share.is_reached(Limit::Watchers, watchers));
         full.map_or(Ok(()), |share| Err(share.refuse(ApiError::TooManyWatchers)))
     }

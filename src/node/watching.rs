@@ -10,7 +10,7 @@ use super::shared::{Shared, lock};
 use super::slots::GroupSlot;
 use crate::mvcc::watch::{CreateRequest, Hub, HubCounts, StreamId, WatchOut};
 use crate::mvcc::{KeyspaceView, ReadError};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
@@ -29,6 +29,8 @@ pub struct WatchRoom {
     hub: Hub,
     wakers: BTreeMap<StreamId, (Option<Arc<Bell>>, Arc<Notify>)>,
     catch_up_records: usize,
+    /// Streams with one watcher each that does not count against the keyspace's limit.
+    exempt: BTreeSet<StreamId>,
 }
 
 impl WatchRoom {
@@ -37,6 +39,7 @@ impl WatchRoom {
             hub: Hub::new(revision, progress_interval_ms),
             wakers: BTreeMap::new(),
             catch_up_records: CATCH_UP_RECORDS,
+            exempt: BTreeSet::new(),
         }
     }
     /// Smaller bounds, for simulations: a stream's buffer, and the records of one pass.
@@ -52,6 +55,9 @@ impl WatchRoom {
     }
     pub fn watcher_count(&self) -> usize {
         self.hub.watcher_count()
+    }
+    pub(super) fn limited_watcher_count(&self) -> usize {
+        self.watcher_count().saturating_sub(self.exempt.len())
     }
     pub fn counts(&self) -> HubCounts {
         self.hub.counts()
@@ -72,6 +78,7 @@ impl WatchRoom {
     /// Closes a stream, or a part of a large one; whether there is more to close.
     pub fn close(&mut self, id: StreamId) -> bool {
         self.wakers.remove(&id);
+        self.exempt.remove(&id);
         self.hub.close_stream(id, CLOSE_WATCHERS)
     }
     pub fn create(&mut self, id: StreamId, request: CreateRequest) {
@@ -218,6 +225,10 @@ impl WatchStream {
             // At once, instead of waiting for the upkeep.
             catch_up(&self.shared, self.slot.clone());
         }
+    }
+    /// Keeps the stream's one watcher from counting against the keyspace's limit: it is an administrator's.
+    pub fn exempt_from_limit(&self) {
+        self.with_room(|room| room.exempt.insert(self.id));
     }
     pub fn cancel(&self, watch_id: i64) {
         self.with_room(|room| room.cancel(self.id, watch_id));

@@ -77,6 +77,8 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/export", "/quorate.Keyspaces/Export"),
     ("keyspace/load", "/quorate.Keyspaces/Load"),
     ("keyspace/sites", "/quorate.Keyspaces/Sites"),
+    ("keyspace/probe", "/quorate.Keyspaces/Probe"),
+    ("keyspace/follow", "/quorate.Keyspaces/Follow"),
 ];
 
 /// Every message and service of `proto/`.

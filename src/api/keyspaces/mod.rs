@@ -1,11 +1,12 @@
 //! The Keyspaces service: further keyspaces come, change and go. It is our own; etcd has none.
 
+mod follow;
 pub mod health;
 mod places;
 mod status;
 
 use super::naming::Naming;
-use super::proto::etcdserverpb::SnapshotResponse;
+use super::proto::etcdserverpb::{SnapshotResponse, WatchResponse};
 use super::proto::quorate as pb;
 use super::proto::quorate::keyspaces_server::Keyspaces;
 use super::relay::Relay;
@@ -237,6 +238,10 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceExportRequest>,
     ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
+        if request.get_ref().name == crate::types::keyspace::DEFAULT_KEYSPACE {
+            self.node.read_barrier().await?;
+            return snapshot::stream(&self.node, &self.node).await;
+        }
         let group = self.find(&request.get_ref().name).await?;
         if let Some((mut home, request)) = self.at_home(group, &request, request.get_ref()) {
             return Ok(Response::new(Box::pin(home.export(request).await?.into_inner())));
@@ -247,6 +252,20 @@ impl Keyspaces for KeyspacesService {
         }
         within.read_barrier_in_any_phase().await?;
         snapshot::stream(&self.node, &within).await
+    }
+
+    async fn probe(
+        &self,
+        request: Request<pb::KeyspaceProbeRequest>,
+    ) -> Result<Response<pb::KeyspaceProbeResponse>, Status> {
+        self.probe_keyspace(request).await.map(Response::new)
+    }
+
+    async fn follow(
+        &self,
+        request: Request<pb::KeyspaceFollowRequest>,
+    ) -> Result<Response<BoxStream<WatchResponse>>, Status> {
+        self.follow_keyspace(request).await.map(Response::new)
     }
 
     async fn load(
