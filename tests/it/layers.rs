@@ -304,7 +304,7 @@ fn banned_in(room: &str) -> Vec<&'static [Ban]> {
         // Its rows are protobuf messages, of files and not of a wire.
         "backup" => vec![CLOCKS, CHANCE, OUTSIDE, ASYNC, TOKIO_EDGE],
         "transport" | "node" | "startup" => vec![CLOCKS, CHANCE, OUTSIDE, TOKIO_EDGE, WIRE],
-        "api" => vec![CLOCKS, CHANCE, OUTSIDE, TOKIO_EDGE],
+        "api" | "continuous" => vec![CLOCKS, CHANCE, OUTSIDE, TOKIO_EDGE],
         // `tls` is an edge as a whole.
         _ => vec![],
     }

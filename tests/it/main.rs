@@ -15,6 +15,7 @@ mod certificates;
 mod client;
 mod connections;
 mod console;
+mod continuous;
 mod errors;
 mod etcdctl;
 mod failures;

@@ -1,54 +1,43 @@
-//! `quorateutl backup`: a snapshot of a running cluster, and from then on every change, some seconds after
-//! it. The cluster may be etcd's.
-//!
-//! What is lost at worst is what came within `--lag`. Whoever starts it again goes on where the last one
-//! ended, as long as the cluster has not compacted that; else, and once a day, there is a new snapshot. (Users
-//! and roles are those of the newest one.)
+//! `quorateutl backup`: flags, credentials, signals and output around `quorate::continuous`.
 
-use super::place::{self, Chain, Kept, Place};
-use crate::ctl::connect::{Asker, Connection};
-use crate::ctl::snapshot::fetch;
-use crate::ctl::text;
-use crate::progress::Progress;
+use super::place::{PlaceFlags, Purpose};
+use crate::ctl::connect::Connection;
+use crate::print::human_bytes;
 use crate::{Exit, beside};
 use clap::{Args, Subcommand};
-use prost::Message as _;
-use quorate::api::proto::etcdserverpb as pb;
-use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
-use quorate::api::proto::etcdserverpb::kv_client::KvClient;
-use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
-use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
-use quorate::api::proto::mvccpb;
-use quorate::backup::{self, Change, Changes, Series, Snapshot, Source};
-use quorate::io::{Disk, OsDisk, biased_select};
+use quorate::continuous::{
+    self, Connector, HistoryListing, Observer, Options, Report, Selection, Status, Target,
+    format_time,
+};
+use quorate::io::{BoxFutureRef, Clock, biased_select, tokio_backend};
 use quorate::node::metrics::{Page, Type};
-use quorate::node::restore::RestoreError;
-use quorate::types::LeaseId;
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::fmt::Write as _;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
-use tokio::runtime::Runtime;
-use tokio_stream::StreamExt as _;
-
-/// Changes are written at this size at the latest.
-const PENDING_BYTES_MAX: usize = 8 << 20;
-const LOOK: Duration = Duration::from_millis(100);
-const RETRY: Duration = Duration::from_secs(1);
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Subcommand)]
 pub enum Backup {
-    /// Write a snapshot of a running cluster, and then its changes as they happen
+    /// Write snapshots of all keyspaces of a running cluster, and then their changes as they happen
     Run(Box<Follow>),
-    /// Print what there is to restore
+    /// Print the histories, revisions, times and keyspaces that can be restored
     List {
         /// A directory, or a URL as s3://bucket/path
         place: String,
+        #[command(flatten)]
+        flags: PlaceFlags,
     },
-    /// Read all that the newest state needs, and compare it with its sums
+    /// Restore into scratch space, and check everything else that is retained
     Verify {
         /// A directory, or a URL as s3://bucket/path
         place: String,
+        #[command(flatten)]
+        state: StateFlags,
+        /// Accept a state in which some keyspaces are outdated or missing
+        #[arg(long)]
+        allow_incomplete: bool,
     },
 }
 
@@ -58,21 +47,85 @@ pub struct Follow {
     place: String,
     #[command(flatten)]
     connection: Connection,
-    /// Seconds after which a change is written at the latest: what may be lost
-    #[arg(long, default_value_t = 5)]
-    lag: u64,
-    /// Hours between two snapshots
-    #[arg(long, default_value_t = 24)]
-    snapshot_every: u64,
-    /// Days for which every revision can be restored
-    #[arg(long, default_value_t = 14)]
-    keep: u64,
+    /// How long a change may wait to be written, and so may be lost: seconds, or a duration as 500ms
+    #[arg(long, default_value = "5", value_parser = duration::<1>)]
+    lag: Duration,
+    /// Time between two snapshots of a keyspace: hours, or a duration as 90m
+    #[arg(long, default_value = "24", value_parser = duration::<3600>)]
+    snapshot_every: Duration,
+    /// How far back states stay restorable: days, or a duration as 36h
+    #[arg(long, default_value = "14", value_parser = duration::<86_400>)]
+    keep: Duration,
     /// A file to keep metrics in, for node_exporter's textfile collector
     #[arg(long)]
     metrics_file: Option<PathBuf>,
-    /// End once everything is written that there was at the start
+    /// Exit once everything that existed at the start is written; non-zero if a keyspace is not
     #[arg(long)]
     once: bool,
+    #[command(flatten)]
+    flags: PlaceFlags,
+}
+
+/// Which state of a continuous backup a command reads.
+#[derive(Args, Clone)]
+pub struct StateFlags {
+    /// Continuous backup: the state at this revision; the newest if left out
+    #[arg(long, conflicts_with = "to_time")]
+    to_revision: Option<i64>,
+    /// Continuous backup: the state at this time, as 2026-12-17T21:24:40Z
+    #[arg(long, value_parser = time)]
+    to_time: Option<Target>,
+    /// Continuous backup with several histories: the one to use, as `backup list` names it
+    #[arg(long)]
+    history: Option<String>,
+    /// Continuous backup with several histories: use the newest one of the cluster with this ID
+    #[arg(long)]
+    cluster_id: Option<String>,
+    #[command(flatten)]
+    pub place: PlaceFlags,
+}
+
+impl StateFlags {
+    pub fn selection(&self, allow_incomplete: bool) -> Selection {
+        Selection {
+            history: self.history.clone(),
+            cluster_id: self.cluster_id.clone(),
+            target: self.to_revision.map(Target::Revision).or(self.to_time).unwrap_or_default(),
+            keyspace: None,
+            allow_incomplete,
+        }
+    }
+
+    /// For a source that turns out to be a file.
+    pub fn refuse_for_file(&self) -> Result<(), String> {
+        if self.to_revision.is_some() || self.to_time.is_some() || self.history.is_some() {
+            let why = "--to-revision, --to-time and --history need a continuous backup: a snapshot is of \
+                       one moment";
+            return Err(why.to_string());
+        }
+        Ok(())
+    }
+}
+
+/// A bare number counts in units of `SECONDS`.
+fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
+    let bare =
+        text.parse::<u64>().ok().map(|count| Duration::from_secs(count.saturating_mul(SECONDS)));
+    let duration = bare.or_else(|| crate::duration::nanos(text).map(Duration::from_nanos));
+    duration
+        .ok_or_else(|| "expected a whole number, or a duration as 500ms, 90m or 36h".to_string())
+}
+
+/// A time without a fraction stands for its whole second.
+fn time(text: &str) -> Result<Target, String> {
+    let time = chrono::DateTime::parse_from_rfc3339(text);
+    let time = time.map_err(|error| format!("{error}: say 2026-12-17T21:24:40Z"))?;
+    let from_ms = u64::try_from(time.timestamp_millis()).unwrap_or(0);
+    Ok(Target::Time { from_ms, until_ms: from_ms + if text.contains('.') { 0 } else { 999 } })
+}
+
+fn to_the_second(time_ms: u64) -> String {
+    format_time(time_ms / 1000 * 1000).replace(".000Z", "Z")
 }
 
 impl Backup {
@@ -82,382 +135,235 @@ impl Backup {
         runtime.block_on(async {
             match self {
                 Backup::Run(follow) => follow.run().await,
-                Backup::List { place } => list(&Place::open(place)?).await,
-                Backup::Verify { place } => verify(&Place::open(place)?).await,
+                Backup::List { place: name, flags } => {
+                    let listed = continuous::list(&flags.open(name, Purpose::List)?.location).await;
+                    Ok(list(&listed.map_err(|error| format!("{name}: {error}"))?))
+                }
+                Backup::Verify { place: name, state, allow_incomplete } => {
+                    let place = state.place.open(name, Purpose::Read(None))?;
+                    let verified = continuous::verify(&place.location, &state.selection(*allow_incomplete)).await;
+                    let verified = verified.map_err(|error| format!("{name}: {error}"))?;
+                    let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
+                    Ok(Exit::print(format!(
+                        "history {}: the snapshot of revision {} and {} changes after it are sound\n{}\
+                         checked {} objects\n",
+                        report.history,
+                        default.base_revision,
+                        default.revision - default.base_revision,
+                        describe(report),
+                        verified.objects,
+                    )))
+                }
             }
         })
     }
 }
 
-fn seconds_now() -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
-}
-
-fn shown(time: i64) -> String {
-    let time = chrono::DateTime::from_timestamp(time, 0).unwrap_or_default();
-    time.format("%Y-%m-%dT%H:%M:%SZ").to_string()
-}
-
-async fn list(place: &Place) -> Result<Exit, String> {
+/// What a restore yields, a line for each keyspace and each warning.
+pub fn describe(report: &Report) -> String {
     let mut out = String::new();
-    for (history, kept) in place.list().await? {
-        for base in kept.iter().filter(|kept| kept.is_base) {
-            let next = kept.iter().filter(|other| other.is_base && other.last > base.last);
-            let until = next.map(|next| next.last).min().unwrap_or(i64::MAX);
-            let chain = Chain::new(&kept, until - 1);
-            let bytes: u64 = chain.after.iter().chain([base]).map(|kept| kept.bytes).sum();
-            let newest = chain.after.last().unwrap_or(base);
-            out.push_str(&format!(
-                "history {history}: revisions {} to {}, {} to {}, {}\n",
-                base.last,
-                chain.last(),
-                shown(base.time),
-                shown(newest.time),
-                crate::print::human_bytes(bytes),
-            ));
+    for keyspace in &report.keyspaces {
+        let time = format_time(keyspace.time_ms);
+        let _ = writeln!(
+            out,
+            "keyspace {}: revision {} as of {time}",
+            keyspace.name, keyspace.revision
+        );
+    }
+    for warning in &report.warnings {
+        let _ = writeln!(out, "Warning: {warning}");
+    }
+    out
+}
+
+fn list(histories: &[HistoryListing]) -> Exit {
+    let mut out = String::new();
+    for history in histories {
+        for base in &history.bases {
+            let _ = writeln!(
+                out,
+                "history {}: revisions {} to {}, {} to {}, {}",
+                history.name,
+                base.first_revision,
+                base.last_revision,
+                to_the_second(base.from_ms),
+                to_the_second(base.until_ms),
+                human_bytes(base.bytes),
+            );
+            if base.format == 1 {
+                out.push_str("  format 1: named keyspaces only as of the snapshot\n");
+            }
+        }
+        for (from_ms, until_ms) in &history.covered {
+            let _ =
+                writeln!(out, "  covered: {} to {}", format_time(*from_ms), format_time(*until_ms));
+        }
+        for outage in &history.outages {
+            let (from, until) = (format_time(outage.from_ms), format_time(outage.until_ms));
+            let _ = writeln!(
+                out,
+                "  not covered: keyspace {}, {from} to {until}: {}",
+                outage.keyspace, outage.reason
+            );
+        }
+        for (keyspace, problem) in &history.keyspaces {
+            let state = match keyspace.revision {
+                0 => "not in the backup".to_string(),
+                revision => format!("revision {revision} as of {}", format_time(keyspace.time_ms)),
+            };
+            let problem = problem.as_ref().map(|why| format!(", not followed: {why}"));
+            let _ = writeln!(
+                out,
+                "  keyspace {}: {state}{}",
+                keyspace.name,
+                problem.unwrap_or_default()
+            );
         }
     }
-    Ok(Exit::print(out))
-}
-
-async fn verify(place: &Place) -> Result<Exit, String> {
-    let newest = place.newest(None).await?;
-    let (history, kept) = newest.ok_or("there is no backup of a cluster there")?;
-    let chain = Chain::new(&kept, i64::MAX);
-    let aside = place::temporary("verify");
-    let mut progress = Progress::of_steps("verify", 1 + chain.after.len() as u64);
-    let base = chain.whole()?;
-    let sound = place.base(base, &aside).await;
-    let _ = std::fs::remove_file(&aside);
-    sound?;
-    let (first, mut changes) = (base.last, 0);
-    for kept in &chain.after {
-        progress.add(1);
-        changes += place.changes(kept).await?.changes.len();
+    let problems =
+        histories.iter().filter_map(|it| Some(format!("Error: {}\n", it.problem.as_ref()?)));
+    let problems: String = problems.collect();
+    if problems.is_empty() {
+        return Exit::print(out);
     }
-    Ok(Exit::print(format!(
-        "history {history}: the snapshot of revision {first} and {changes} changes after it are sound\n"
-    )))
-}
-
-/// Why following has ended.
-enum Ended {
-    /// With `--once`.
-    Done,
-    /// The cluster has compacted what comes next, or it is time: a new snapshot.
-    SnapshotDue,
+    print!("{out}");
+    Exit::fail(1, problems)
 }
 
 impl Follow {
     async fn run(&self) -> Result<Exit, String> {
-        let place = Place::open(&self.place)?;
-        let mut is_due = false;
-        for attempt in 0.. {
-            let endpoints = &self.connection.endpoints;
-            let endpoint = endpoints.get(attempt % endpoints.len().max(1));
-            let endpoint = endpoint.ok_or("no endpoint is given")?;
-            match self.follow(&place, endpoint, is_due).await {
-                Ok(Ended::Done) => break,
-                Ok(Ended::SnapshotDue) => is_due = true,
-                Err(error) if self.once && attempt >= endpoints.len() => return Err(error),
-                Err(error) => {
-                    eprintln!("{} {endpoint}: {error}", shown(seconds_now()));
-                    tokio::time::sleep(RETRY).await;
-                }
+        let handler =
+            |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
+        let mut connection = self.connection.clone();
+        connection.ask_password("Password: ")?;
+        let (mut interrupt, mut terminate) =
+            (handler(SignalKind::interrupt())?, handler(SignalKind::terminate())?);
+        let stop = async {
+            biased_select! {
+                _ = interrupt.recv() => {},
+                _ = terminate.recv() => {},
             }
+        };
+        let place = self.flags.open(&self.place, Purpose::Write)?;
+        let io = tokio_backend::io(tokio::runtime::Handle::current());
+        let (lag, snapshot_every, keep, once) =
+            (self.lag, self.snapshot_every, self.keep, self.once);
+        let request_timeout = connection.command_timeout;
+        let (clock, metrics_file) = (io.clock.clone(), self.metrics_file.clone());
+        let backup = continuous::Backup {
+            connector: Arc::new(Cluster { connection, waits: once }),
+            observer: Arc::new(Output { clock, metrics_file, has_failed: AtomicBool::new(false) }),
+            clock: io.clock,
+            entropy: io.entropy,
+            options: Options { lag, snapshot_every, keep, request_timeout, once },
+        };
+        let outcome = continuous::run(&place.location, backup, stop).await;
+        place.close().await;
+        let unfollowed = outcome.map_err(|error| error.to_string())?.unfollowed;
+        let level = if once { "Error" } else { "Warning" };
+        let lines = unfollowed.iter().map(|(name, why)| {
+            format!("{level}: keyspace {name} is not backed up to its end: {why}\n")
+        });
+        let lines: String = lines.collect();
+        if once && !unfollowed.is_empty() {
+            return Ok(Exit::fail(1, lines));
         }
+        eprint!("{lines}");
         Ok(Exit::print(""))
     }
+}
 
-    async fn follow(&self, place: &Place, endpoint: &str, is_due: bool) -> Result<Ended, String> {
-        let channel = self.connection.stream_channel(endpoint).await?;
-        let asked = pb::RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
-        let head = KvClient::new(channel.clone()).range(asked).await.map_err(text)?;
-        let head = head.into_inner().header.unwrap_or_default();
-        let cluster = format!("{:x}", head.cluster_id);
-        let users = users_mark(&channel).await?;
-        let (mut history, mut kept) = place.newest(Some(&cluster)).await?.unwrap_or_default();
-        let mut chain = Chain::new(&kept, i64::MAX);
-        if history.is_empty() || !is_same(place, &chain, head.revision, &channel).await? {
-            // Later than the one before, even if that began in this very second.
-            let before = history.split_once('-').map_or("", |(_, time)| time);
-            let before = i64::from_str_radix(before, 16).unwrap_or(0);
-            history = format!("{cluster}-{:x}", seconds_now().max(before + 1));
-            (kept, chain) = Default::default();
-        }
-        let every = i64::try_from(self.snapshot_every * 3600).unwrap_or(i64::MAX);
-        let is_enough = |base: &Kept| seconds_now() - base.time < every && base.users == users;
-        if is_due || chain.gap.is_some() || !chain.base.as_ref().is_some_and(is_enough) {
-            let revision = self.snapshot(place, &history, users, endpoint).await?;
-            self.forget(place, &kept).await?;
-            kept = place.newest(Some(&cluster)).await?.unwrap_or_default().1;
-            chain = Chain::new(&kept, i64::MAX);
-            eprintln!("{} snapshot of revision {revision}", shown(seconds_now()));
-        }
-        let due = chain.base.as_ref().map_or(0, |base| base.time).saturating_add(every);
-        let mut log = Log {
-            history,
-            written: chain.last(),
-            pending: Changes::default(),
-            bytes: 0,
-            since: None,
-            leases: BTreeSet::new(),
-        };
-        let mut looked = Instant::now();
-        let create = pb::WatchCreateRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            start_revision: log.written + 1,
-            ..Default::default()
-        };
-        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-        let asked = tokio_stream::once(pb::WatchRequest { request_union });
-        let asked = asked.chain(tokio_stream::pending());
-        let mut client = WatchClient::new(channel.clone());
-        let mut stream = client.watch(asked).await.map_err(text)?.into_inner();
-        loop {
-            let is_waiting = log.since.is_some_and(|since| {
-                since.elapsed() >= Duration::from_secs(self.lag) || log.bytes >= PENDING_BYTES_MAX
-            });
-            let is_done = self.once && log.seen() >= head.revision;
-            if is_waiting || is_done {
-                log.write(place, &channel).await?;
-            }
-            self.tell(&log);
-            if is_done {
-                return Ok(Ended::Done);
-            }
-            let is_look = looked.elapsed() >= RETRY;
-            if is_look {
-                looked = Instant::now();
-            }
-            // No watch tells of users and roles.
-            if seconds_now() >= due || is_look && users_mark(&channel).await? != users {
-                log.write(place, &channel).await?;
-                return Ok(Ended::SnapshotDue);
-            }
-            let told = biased_select! {
-                told = stream.message() => told.map_err(text)?.ok_or("the watch has ended")?,
-                () = tokio::time::sleep(LOOK) => continue,
-            };
-            if told.canceled {
-                log.write(place, &channel).await?;
-                return match told.compact_revision {
-                    0 => Err(told.cancel_reason),
-                    _ => Ok(Ended::SnapshotDue),
-                };
-            }
-            log.take(told.events, &channel).await?;
-        }
+struct Cluster {
+    connection: Connection,
+    /// Whether to wait for a member that is starting. Otherwise the next endpoint is tried at once.
+    waits: bool,
+}
+
+impl Connector for Cluster {
+    fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>> {
+        Box::pin(async { Ok(self.connection.all().await?) })
     }
 
-    async fn snapshot(
-        &self,
-        place: &Place,
-        history: &str,
-        users: u64,
-        from: &str,
-    ) -> Result<i64, String> {
-        let aside = place::temporary("backup");
-        let time = seconds_now();
-        let done = async {
-            fetch(self.connection.stream_channel(from).await?, None, &aside).await?;
-            let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-            let revision = match backup::open(&disk, &aside).map_err(|error| error.to_string())? {
-                Source::Snapshot(snapshot) => snapshot.revision().map_err(|e| e.to_string())?,
-                Source::Store(_) => return Err("no snapshot came".to_string()),
-            };
-            place.put_base(history, (revision, time, users), &aside).await.map(|()| revision)
-        };
-        let done = done.await;
-        let _ = std::fs::remove_file(&aside);
-        done
+    fn connect<'a>(
+        &'a self,
+        endpoint: &'a str,
+        keyspace: Option<&'a str>,
+    ) -> BoxFutureRef<'a, Result<continuous::Connection, String>> {
+        Box::pin(async move {
+            let mut connection = self.connection.clone();
+            connection.keyspace = keyspace.map(str::to_string).or(connection.keyspace);
+            // A channel without a deadline has none for Authenticate either.
+            let limit = connection.command_timeout * 2 + connection.dial_timeout;
+            if !self.waits && !connection.dial_timeout.is_zero() {
+                connection.command_timeout = Duration::ZERO;
+            }
+            let channel = tokio::time::timeout(limit, connection.stream_channel(endpoint)).await;
+            Ok(continuous::Connection::new(
+                channel.map_err(|_| format!("no answer in {limit:?}"))??,
+            ))
+        })
+    }
+}
+
+struct Output {
+    clock: Arc<dyn Clock>,
+    metrics_file: Option<PathBuf>,
+    has_failed: AtomicBool,
+}
+
+impl Observer for Output {
+    fn log(&self, message: &str) {
+        eprintln!("{} {message}", to_the_second(self.clock.wall_ms()));
     }
 
-    /// Removes what is only needed for states older than `--keep`.
-    async fn forget(&self, place: &Place, kept: &[Kept]) -> Result<(), String> {
-        let oldest = seconds_now() - i64::try_from(self.keep * 24 * 3600).unwrap_or(i64::MAX);
-        let bases = kept.iter().filter(|kept| kept.is_base && kept.time <= oldest);
-        let Some(needed) = bases.map(|base| base.last).max() else { return Ok(()) };
-        for gone in kept.iter().filter(|kept| kept.last < needed) {
-            place.remove(gone).await?;
-        }
-        Ok(())
-    }
-
-    fn tell(&self, log: &Log) {
+    fn status(&self, status: &Status) {
         let Some(file) = &self.metrics_file else { return };
-        let lag = log.since.map_or(0.0, |since| since.elapsed().as_secs_f64());
-        let mut page = Page::new();
-        for (name, help, value) in [
-            ("revision", "The newest revision in the backup.", log.written as f64),
-            ("lag_seconds", "How long the oldest change waits to be written.", lag),
-            ("alive_timestamp_seconds", "When the backup was last at work.", seconds_now() as f64),
-        ] {
-            page.one(&format!("quorate_backup_{name}"), Type::Gauge, help, value);
-        }
         let aside = beside(file, "part");
         // A collector that reads meanwhile gets the old file or the new one.
-        if std::fs::write(&aside, page.finish())
-            .and_then(|()| std::fs::rename(&aside, file))
-            .is_err()
+        let written =
+            std::fs::write(&aside, metrics(status)).and_then(|()| std::fs::rename(&aside, file));
+        if let (false, Err(error)) =
+            (self.has_failed.swap(written.is_err(), Ordering::Relaxed), written)
         {
-            eprintln!("cannot write {}", file.display());
+            self.log(&format!("warning: cannot write {}: {error}", file.display()));
         }
     }
 }
 
-/// Changes on their way into the backup.
-struct Log {
-    history: String,
-    /// The newest revision that is written.
-    written: i64,
-    pending: Changes,
-    bytes: usize,
-    /// When the oldest of them came.
-    since: Option<Instant>,
-    /// Leases whose seconds are known.
-    leases: BTreeSet<i64>,
-}
-
-impl Log {
-    fn seen(&self) -> i64 {
-        self.pending.changes.last().map_or(self.written, |change| change.revision)
+fn metrics(status: &Status) -> String {
+    let mut page = Page::new();
+    let revision = status.keyspaces.first().map_or(0, |default| default.revision);
+    for (name, help, value) in [
+        ("revision", "The newest revision of the default keyspace in the backup.", revision as f64),
+        (
+            "lag_seconds",
+            "How long the oldest change waits to be written.",
+            status.lag.as_secs_f64(),
+        ),
+        (
+            "alive_timestamp_seconds",
+            "When the cluster last answered.",
+            (status.alive_ms / 1000) as f64,
+        ),
+        (
+            "covered_timestamp_seconds",
+            "The newest time at which all keyspaces can be restored.",
+            status.covered_ms as f64 / 1000.0,
+        ),
+    ] {
+        page.one(&format!("quorate_backup_{name}"), Type::Gauge, help, value);
     }
-
-    async fn write(&mut self, place: &Place, channel: &Asker) -> Result<(), String> {
-        if self.since.take().is_some() {
-            let mut leases = LeaseClient::new(channel.clone());
-            let listed = leases.lease_leases(pb::LeaseLeasesRequest {}).await.map_err(text)?;
-            let alive: Vec<i64> = listed.into_inner().leases.iter().map(|lease| lease.id).collect();
-            for lease in &alive {
-                self.hear_of(*lease, channel).await?;
-            }
-            self.pending.alive = alive.into_iter().map(LeaseId).collect();
-            place.put_changes(&self.history, &self.pending).await?;
-            self.written = self.seen();
-            (self.pending, self.bytes) = (Changes::default(), 0);
-        }
-        Ok(())
+    let help = "Passes that could not delete all expired objects.";
+    page.one("quorate_backup_prune_failures_total", Type::Counter, help, status.prune_failures);
+    let (followed, revision) =
+        ("quorate_backup_keyspace_followed", "quorate_backup_keyspace_revision");
+    page.family(followed, Type::Gauge, "1 if the keyspace is being backed up, 0 if it cannot be.");
+    for keyspace in &status.keyspaces {
+        page.value(followed, &[("keyspace", &keyspace.name)], u8::from(keyspace.problem.is_none()));
     }
-
-    /// Asks for the seconds of a lease that is new here.
-    async fn hear_of(&mut self, lease: i64, channel: &Asker) -> Result<(), String> {
-        if lease != 0 && self.leases.insert(lease) {
-            let asked = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
-            let told = LeaseClient::new(channel.clone()).lease_time_to_live(asked).await;
-            // One that has ended meanwhile ends in a restored cluster as well, and its keys with it.
-            let seconds = told.map_err(text)?.into_inner().granted_ttl.max(1);
-            self.pending.leases.push((LeaseId(lease), seconds));
-        }
-        Ok(())
+    page.family(revision, Type::Gauge, "The newest revision of the keyspace in the backup.");
+    for keyspace in &status.keyspaces {
+        page.value(revision, &[("keyspace", &keyspace.name)], keyspace.revision);
     }
-
-    async fn take(&mut self, events: Vec<mvccpb::Event>, channel: &Asker) -> Result<(), String> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        for event in events {
-            let kv = event.kv.unwrap_or_default();
-            let revision = kv.mod_revision;
-            if self.seen() < revision {
-                let time_ms = now.as_millis() as u64;
-                self.pending.changes.push(Change { revision, time_ms, versions: Vec::new() });
-            }
-            let change = self.pending.changes.last_mut().expect("there is one now");
-            let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
-            let sub = change.versions.len() as i64;
-            let key = backup::revision_key(revision, sub, is_delete);
-            let lease = kv.lease;
-            let value = match is_delete {
-                true => mvccpb::KeyValue { key: kv.key, ..Default::default() }.encode_to_vec(),
-                false => kv.encode_to_vec(),
-            };
-            self.bytes += key.len() + value.len();
-            change.versions.push((key.into(), value.into()));
-            self.hear_of(lease, channel).await?;
-            self.since.get_or_insert_with(Instant::now);
-        }
-        Ok(())
-    }
-}
-
-/// Tells states of users and roles apart: their revision, and whether they count.
-async fn users_mark(channel: &Asker) -> Result<u64, String> {
-    let told = AuthClient::new(channel.clone()).auth_status(pb::AuthStatusRequest {}).await;
-    let told = told.map_err(text)?.into_inner();
-    Ok(told.auth_revision << 1 | u64::from(told.enabled))
-}
-
-/// Whether the cluster is at `revision` in the history that the chain is of, and not one that was put back
-/// to an older state.
-async fn is_same(
-    place: &Place,
-    chain: &Chain,
-    revision: i64,
-    channel: &Asker,
-) -> Result<bool, String> {
-    if chain.last() > revision {
-        return Ok(false);
-    }
-    let Some(newest) = chain.after.last() else { return Ok(true) };
-    let changes = place.changes(newest).await?;
-    let versions = changes.changes.iter().rev().flat_map(|change| change.versions.iter().rev());
-    let put = versions.filter_map(|(_, value)| mvccpb::KeyValue::decode(value.clone()).ok());
-    let Some(put) = { put }.find(|kv| kv.mod_revision > 0) else { return Ok(true) };
-    let (key, revision) = (put.key.clone(), put.mod_revision);
-    let asked = pb::RangeRequest { key, revision, ..Default::default() };
-    match KvClient::new(channel.clone()).range(asked).await {
-        Ok(told) => Ok(told.into_inner().kvs.first() == Some(&put)),
-        // What comes next is gone as well then, and a new snapshot is due.
-        Err(status) if status.message().contains("compacted") => Ok(true),
-        Err(status) => Err(text(status)),
-    }
-}
-
-/// What a restore takes out of a backup: a snapshot, and what came after it.
-pub struct Chosen {
-    base: Snapshot,
-    after: Vec<Kept>,
-    /// The last revision, and the last millisecond.
-    until: (i64, u64),
-}
-
-impl Chosen {
-    pub async fn new(
-        place: &Place,
-        cluster: Option<&str>,
-        (revision, time): (Option<i64>, Option<i64>),
-        aside: &Path,
-    ) -> Result<Chosen, String> {
-        if time.is_some_and(|time| time > seconds_now()) {
-            return Err("--to-time is still to come".to_string());
-        }
-        let newest = place.newest(cluster).await?;
-        let (_, mut kept) = newest.ok_or("there is no backup of such a cluster there")?;
-        // A snapshot may have what came until it was written.
-        kept.retain(|kept| !kept.is_base || time.is_none_or(|time| kept.time < time));
-        let until = revision.unwrap_or(i64::MAX);
-        let chain = Chain::new(&kept, until);
-        if revision.is_some_and(|revision| revision > chain.last()) {
-            let newest = chain.last();
-            return Err(format!(
-                "revision {until} is not in the backup: it goes up to {newest} there"
-            ));
-        }
-        let base = place.base(chain.whole()?, aside).await?;
-        let time_ms = time.map_or(u64::MAX, |time| time.max(0) as u64 * 1000 + 999);
-        Ok(Chosen { base, after: chain.after, until: (until, time_ms) })
-    }
-
-    /// Fetches each part of what came after when it is its turn.
-    pub fn read(self, place: Place, runtime: &Runtime) -> Series<'_> {
-        let (revision, time_ms) = self.until;
-        let after = self.after.into_iter().map(move |kept| {
-            let mut part =
-                runtime.block_on(place.changes(&kept)).map_err(RestoreError::NoSource)?;
-            part.changes.retain(|it| it.revision <= revision && it.time_ms <= time_ms);
-            Ok(part)
-        });
-        Series { base: self.base, after: Box::new(after) }
-    }
+    page.finish()
 }

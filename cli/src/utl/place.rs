@@ -1,274 +1,382 @@
-//! Where a continuous backup is kept: a directory, or a bucket of an object store.
-//!
-//! ```text
-//! <history>/<revision>.<time>.<users>.base.gz       a snapshot
-//! <history>/<first>-<last>.<time>.changes.gz        the revisions after it, some at a time
-//! ```
-//!
-//! A history is `<cluster id>-<time>`: a cluster that was put back has revisions once more, with other
-//! contents, and begins another one. Times are seconds since 1970 and say when it was written; `users` tells
-//! states of users and roles apart. All numbers are hexadecimal. What files themselves say of their age does
-//! not count: they may be copied.
+//! The location of a continuous backup, a directory or a bucket, as a `continuous::ObjectStore`; and the scratch
+//! directory for working on it.
 
+use crate::ctl::connect::timeout;
 use bytes::Bytes;
-use flate2::Compression;
-use flate2::write::{GzDecoder, GzEncoder};
+use clap::Args;
 use object_store::local::LocalFileSystem;
-use object_store::path::Path as Location;
-use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
-use quorate::backup::{self, Changes, Source};
-use quorate::io::{Disk, OsDisk};
+use object_store::path::Path as Key;
+use object_store::{GetOptions, GetRange, MultipartUpload, ObjectStoreExt as _, PutPayload};
+use quorate::continuous::{Chunks, Location, Object, ObjectStore, Sink};
+use quorate::io::{BoxFutureRef, OsDisk};
 use quorate::tls::TlsOptions;
-use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 
-/// Bytes read from a file at once.
-const READ_BYTES: usize = 1 << 20;
-/// Parts of one upload that are under way at once.
-const PARTS_MAX: usize = 4;
-
-/// Since when nobody has written to a part of a file that no upload will end.
+/// S3 takes up to 10,000 parts of at least 5 MiB.
+const PART_BYTES: usize = 8 << 20;
+/// An upload shows no progress until it ends, so it is given this many times the timeout.
+const UPLOAD_TIMEOUTS: u32 = 10;
+/// Consecutive requests that deliver nothing before a download fails.
+const DOWNLOAD_ATTEMPTS: u32 = 3;
+/// The age at which a partial file in a directory is taken to be left by a killed process.
 const PART_AGE: Duration = Duration::from_secs(3600);
-/// What changes may be unpacked to: many times what one file is given.
-const UNPACKED_BYTES_MAX: usize = 512 << 20;
+const SCRATCH_PREFIX: &str = ".quorate-scratch-";
 
-/// A few bytes may have been packed of very many.
-struct Unpacked(Vec<u8>);
-
-impl std::io::Write for Unpacked {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        if self.0.len() + bytes.len() > UNPACKED_BYTES_MAX {
-            let what = format!("it unpacks to more than {} MB", UNPACKED_BYTES_MAX >> 20);
-            return Err(std::io::Error::other(what));
-        }
-        self.0.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
+#[derive(Args, Clone)]
+pub struct PlaceFlags {
+    /// Continuous backup: how long the object store may be silent before a request fails
+    #[arg(long, default_value = "30s", value_parser = timeout, env = "QUORATE_STORE_TIMEOUT")]
+    store_timeout: Duration,
+    /// Continuous backup: an existing directory for uncompressed snapshots while they are transferred
+    #[arg(long, env = "QUORATE_SCRATCH_DIR")]
+    scratch_dir: Option<PathBuf>,
 }
 
+/// An opened location. Its scratch directory is removed when it is dropped.
 pub struct Place {
-    store: Box<dyn ObjectStore>,
-    prefix: Location,
+    pub location: Location,
+    store: Arc<Store>,
+    _scratch: Option<Scratch>,
 }
 
-/// One object.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Kept {
-    /// The first and the last revision; the same for a base, which has all up to it.
-    pub first: i64,
-    pub last: i64,
-    pub is_base: bool,
-    /// Seconds since 1970.
-    pub time: i64,
-    /// Of a base: see `users_mark`.
-    pub users: u64,
-    pub bytes: u64,
-    location: Location,
+/// What a command does with a location.
+#[derive(Clone, Copy)]
+pub enum Purpose<'a> {
+    /// Creates a directory that does not exist.
+    Write,
+    /// Needs no scratch directory.
+    List,
+    /// With the directory to prefer for scratch files.
+    Read(Option<&'a Path>),
 }
 
-/// What belongs together: the newest base up to some revision, and the changes after it.
-#[derive(Clone, Debug, Default)]
-pub struct Chain {
-    pub base: Option<Kept>,
-    pub after: Vec<Kept>,
-    /// The first revision that is missing although later ones are there.
-    pub gap: Option<i64>,
+/// Whether a path given in place of a snapshot names a continuous backup.
+pub fn is_location(path: &Path) -> bool {
+    path.to_string_lossy().contains("://") || path.is_dir()
 }
 
-impl Chain {
-    /// The newest revision in it.
-    pub fn last(&self) -> i64 {
-        let last = self.after.last().or(self.base.as_ref());
-        last.map_or(0, |kept| kept.last)
-    }
-
-    /// The snapshot, if all is there.
-    pub fn whole(&self) -> Result<&Kept, String> {
-        match self.gap {
-            Some(gap) => Err(format!("revision {gap} is missing, and later ones are there")),
-            None => Ok(self.base.as_ref().ok_or("there is no snapshot from before that")?),
-        }
-    }
-
-    /// Of what one cluster has there: the best for a restore up to `until`.
-    pub fn new(kept: &[Kept], until: i64) -> Chain {
-        let bases = kept.iter().filter(|kept| kept.is_base && kept.last <= until);
-        let Some(base) = bases.max() else { return Chain::default() };
-        let mut chain = Chain { base: Some(base.clone()), ..Chain::default() };
-        let mut changes: Vec<&Kept> = kept.iter().filter(|kept| !kept.is_base).collect();
-        changes.sort();
-        for changes in changes {
-            let next = chain.last() + 1;
-            if changes.first <= next && changes.last >= next && next <= until {
-                chain.after.push(changes.clone());
-            } else if changes.first > next && next <= until {
-                chain.gap.get_or_insert(next);
+impl PlaceFlags {
+    /// `name` is a directory, or a URL: `s3://bucket/path`, `gs://`, `az://`.
+    pub fn open(&self, name: &str, purpose: Purpose<'_>) -> Result<Place, String> {
+        let directory = name.strip_prefix("file://").or((!name.contains("://")).then_some(name));
+        let opened = match directory {
+            Some(directory) => open_directory(Path::new(directory), purpose),
+            None => open_bucket(name),
+        };
+        let (inner, prefix) = opened.map_err(|why| format!("{name}: {why}"))?;
+        let store = Arc::new(Store {
+            inner,
+            prefix,
+            timeout: self.store_timeout,
+            aborts: Mutex::default(),
+        });
+        // A container image may have no temporary directory.
+        let (temporary, current) = (std::env::temp_dir(), Path::new("."));
+        let candidates: Vec<&Path> = match (&self.scratch_dir, purpose) {
+            (_, Purpose::List) => Vec::new(),
+            (Some(chosen), _) => vec![chosen],
+            (None, Purpose::Write) => {
+                [&temporary, current].into_iter().chain(directory.map(Path::new)).collect()
             }
-        }
-        chain
+            (None, Purpose::Read(preferred)) => {
+                preferred.into_iter().chain([&temporary, current]).collect()
+            }
+        };
+        let scratch = (!candidates.is_empty()).then(|| Scratch::create(&candidates)).transpose()?;
+        let path = scratch.as_ref().map(|scratch| scratch.path.clone()).unwrap_or_default();
+        let location = Location { store: store.clone(), disk: Arc::new(OsDisk), scratch: path };
+        Ok(Place { location, store, _scratch: scratch })
     }
 }
+
+impl Place {
+    /// Waits until interrupted uploads have been aborted.
+    pub async fn close(self) {
+        let aborts =
+            std::mem::take(&mut *self.store.aborts.lock().unwrap_or_else(PoisonError::into_inner));
+        aborts.join_all().await;
+    }
+}
+
+type Opened = (Box<dyn object_store::ObjectStore>, Key);
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-impl Place {
-    /// A directory, or a URL: `s3://bucket/path`, `gs://`, `az://`, with the usual variables for access.
-    pub fn open(name: &str) -> Result<Place, String> {
-        if !name.contains("://") {
-            // What is in it is as secret as the cluster.
-            let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(name);
-            made.map_err(|error| format!("{name}: {error}"))?;
-            sweep(Path::new(name));
-            let store = LocalFileSystem::new_with_prefix(name).map_err(text)?;
-            return Ok(Place {
-                store: Box::new(store.with_fsync(true)),
-                prefix: Location::default(),
-            });
+fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, String> {
+    if matches!(purpose, Purpose::Write) {
+        // A backup is as secret as the cluster.
+        DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(text)?;
+        remove_partial_files(directory);
+    } else if !directory
+        .metadata()
+        .map_err(|error| format!("there is no backup there: {error}"))?
+        .is_dir()
+    {
+        return Err("a continuous backup is a directory, and this is a file".to_string());
+    }
+    let store = LocalFileSystem::new_with_prefix(directory).map_err(text)?;
+    Ok((Box::new(store.with_fsync(true).with_automatic_cleanup(true)), Key::default()))
+}
+
+fn open_bucket(url: &str) -> Result<Opened, String> {
+    if cfg!(not(feature = "cloud")) {
+        let why = "this build keeps backups in directories alone: packages, and cargo build \
+                   --features cloud, know buckets";
+        return Err(why.to_string());
+    }
+    // rustls does not choose a provider by itself when several are compiled in.
+    let provider = quorate::tls::suites::provider(&TlsOptions::default())?;
+    let _ = rustls::crypto::CryptoProvider::clone(&provider).install_default();
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    object_store::parse_url_opts(&url::Url::parse(url).map_err(text)?, options(variables))
+        .map_err(text)
+}
+
+/// object_store also takes names such as `token` and `region`, which in the environment mean something else.
+fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
+    let is_meant = |name: &str| {
+        // Azure's managed identities are announced in the last one.
+        ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|it| name.starts_with(it))
+            || name == "IDENTITY_ENDPOINT"
+    };
+    // The client's own timeout includes the whole body. `Store` limits silence instead.
+    let defaults = [("timeout".to_string(), "30days".to_string())];
+    defaults.into_iter().chain(variables.filter(|(name, _)| is_meant(name))).collect()
+}
+
+fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
+    std::fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+fn age(entry: &std::fs::DirEntry) -> Duration {
+    let written = entry.metadata().and_then(|meta| meta.modified()).ok();
+    written.and_then(|written| written.elapsed().ok()).unwrap_or_default()
+}
+
+fn remove_partial_files(directory: &Path) {
+    for file in entries(directory).flat_map(|history| entries(&history.path())) {
+        if file.file_name().to_string_lossy().contains(".gz#") && age(&file) > PART_AGE {
+            let _ = std::fs::remove_file(file.path());
         }
-        if cfg!(not(feature = "cloud")) {
-            let why = "this build keeps backups in directories alone: packages, and cargo build \
-                       --features cloud, know buckets";
-            return Err(format!("{name}: {why}"));
+    }
+}
+
+struct Store {
+    inner: Box<dyn object_store::ObjectStore>,
+    prefix: Key,
+    timeout: Duration,
+    aborts: Mutex<JoinSet<()>>,
+}
+
+async fn within<T>(
+    limit: Duration,
+    request: impl Future<Output = object_store::Result<T>>,
+) -> object_store::Result<T> {
+    tokio::time::timeout(limit, request).await.unwrap_or_else(|_| {
+        let source = format!("no answer in {limit:?} (see --store-timeout)").into();
+        Err(object_store::Error::Generic { store: "object store", source })
+    })
+}
+
+/// A multipart upload that is aborted unless it is completed, also when its future is dropped. A bucket charges
+/// for the parts of an unfinished upload, and does not list them.
+struct Upload<'a> {
+    store: &'a Store,
+    upload: Option<Box<dyn MultipartUpload>>,
+}
+
+impl Drop for Upload<'_> {
+    fn drop(&mut self) {
+        let Some(mut upload) = self.upload.take() else { return };
+        let limit = self.store.timeout;
+        let mut aborts = self.store.aborts.lock().unwrap_or_else(PoisonError::into_inner);
+        while aborts.try_join_next().is_some() {}
+        aborts.spawn(async move {
+            if let Err(error) = within(limit, upload.abort()).await {
+                eprintln!("warning: an unfinished upload could not be aborted: {error}");
+            }
+        });
+    }
+}
+
+/// The next part, and whether it is the last one.
+async fn next_part(chunks: Chunks<'_>) -> Result<(PutPayload, bool), String> {
+    let (mut part, mut bytes) = (Vec::<Bytes>::new(), 0);
+    while bytes < PART_BYTES {
+        let Some(chunk) = chunks.next() else { break };
+        part.push(chunk?);
+        bytes += part[part.len() - 1].len();
+        // Chunks are compressed on this thread, which the watches share.
+        tokio::task::yield_now().await;
+    }
+    Ok((part.into_iter().collect(), bytes < PART_BYTES))
+}
+
+impl Store {
+    fn key(&self, name: &str) -> Key {
+        name.split('/').fold(self.prefix.clone(), |key, part| key.join(part))
+    }
+
+    async fn upload(&self, key: Key, chunks: Chunks<'_>) -> Result<(), String> {
+        let limit = self.timeout * UPLOAD_TIMEOUTS;
+        let (mut part, mut is_last) = next_part(chunks).await?;
+        if is_last {
+            return within(limit, self.inner.put(&key, part)).await.map(drop).map_err(text);
         }
-        // More than one of them may be asked for, and none is chosen by itself.
-        let provider = quorate::tls::suites::provider(&TlsOptions::default())?;
-        let _ = rustls::crypto::CryptoProvider::clone(&provider).install_default();
-        let url = url::Url::parse(name).map_err(|error| format!("{name}: {error}"))?;
-        let access = std::env::vars().map(|(name, value)| (name.to_lowercase(), value));
-        let (store, prefix) = object_store::parse_url_opts(&url, access).map_err(text)?;
-        Ok(Place { store, prefix })
-    }
-
-    fn at(&self, history: &str, name: &str) -> Location {
-        self.prefix.clone().join(history.to_string()).join(name.to_string())
-    }
-
-    /// By history, each in the order of revisions. Other objects are passed over.
-    pub async fn list(&self) -> Result<Vec<(String, Vec<Kept>)>, String> {
-        let mut found = std::collections::BTreeMap::<String, Vec<Kept>>::new();
-        let mut objects = self.store.list(Some(&self.prefix));
-        while let Some(object) = objects.next().await {
-            let object = object.map_err(text)?;
-            let mut parts: Vec<_> = object.location.parts().collect();
-            let (Some(name), Some(history)) = (parts.pop(), parts.pop()) else { continue };
-            let Some(kept) = kept(name.as_ref(), object.size, &object.location) else { continue };
-            found.entry(history.as_ref().to_string()).or_default().push(kept);
-        }
-        found.values_mut().for_each(|kept| kept.sort());
-        Ok(found.into_iter().collect())
-    }
-
-    /// The newest history, of one cluster if its id is given.
-    pub async fn newest(
-        &self,
-        cluster: Option<&str>,
-    ) -> Result<Option<(String, Vec<Kept>)>, String> {
-        let of = |history: &str| {
-            let (id, time) = history.split_once('-')?;
-            let time = i64::from_str_radix(time, 16).ok()?;
-            cluster.is_none_or(|cluster| cluster == id).then_some(time)
-        };
-        let all = self.list().await?;
-        Ok(all.into_iter().filter(|(name, _)| of(name).is_some()).max_by_key(|(name, _)| of(name)))
-    }
-
-    pub async fn put_base(
-        &self,
-        history: &str,
-        (revision, time, users): (i64, i64, u64),
-        file: &Path,
-    ) -> Result<(), String> {
-        let location = self.at(history, &format!("{revision:016x}.{time:x}.{users:x}.base.gz"));
-        let mut file = File::open(file).map_err(text)?;
-        let upload = self.store.put_multipart(&location).await.map_err(text)?;
-        let mut upload = WriteMultipart::new(upload);
-        let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-        let mut buffer = vec![0; READ_BYTES];
-        loop {
-            let read = file.read(&mut buffer).map_err(text)?;
-            if read == 0 {
+        let upload = within(self.timeout, self.inner.put_multipart(&key)).await.map_err(text)?;
+        let mut guard = Upload { store: self, upload: None };
+        let upload = guard.upload.insert(upload);
+        while part.content_length() > 0 {
+            within(limit, upload.put_part(part)).await.map_err(text)?;
+            if is_last {
                 break;
             }
-            packed.write_all(&buffer[..read]).map_err(text)?;
-            upload.wait_for_capacity(PARTS_MAX).await.map_err(text)?;
-            upload.write(&std::mem::take(packed.get_mut()));
+            (part, is_last) = next_part(chunks).await?;
         }
-        upload.write(&packed.finish().map_err(text)?);
-        upload.finish().await.map_err(text)?;
+        within(limit, upload.complete()).await.map_err(text)?;
+        guard.upload = None;
         Ok(())
     }
 
-    pub async fn put_changes(&self, history: &str, changes: &Changes) -> Result<(), String> {
-        let (Some(first), Some(last)) = (changes.changes.first(), changes.changes.last()) else {
-            return Ok(());
-        };
-        let (first, last, time) = (first.revision, last.revision, last.time_ms / 1000);
-        let name = format!("{first:016x}-{last:016x}.{time:x}.changes.gz");
-        let mut packed = GzEncoder::new(Vec::new(), Compression::default());
-        packed.write_all(&changes.encode()).map_err(text)?;
-        let packed = packed.finish().map_err(text)?;
-        self.store.put(&self.at(history, &name), packed.into()).await.map_err(text)?;
-        Ok(())
+    /// Takes as long as it needs while bytes arrive, and continues where a broken request ended.
+    async fn download(&self, key: Key, sink: Sink<'_>) -> Result<(), String> {
+        let (mut offset, mut version, mut attempts) = (0, None, 0);
+        loop {
+            let range = (offset > 0).then_some(GetRange::Offset(offset));
+            let options = GetOptions { range, if_match: version.clone(), ..GetOptions::default() };
+            attempts += 1;
+            let error = match within(self.timeout, self.inner.get_opts(&key, options)).await {
+                Ok(answer) => {
+                    let size = answer.meta.size;
+                    version.clone_from(&answer.meta.e_tag);
+                    let mut body = answer.into_stream();
+                    loop {
+                        match within(self.timeout, async { body.next().await.transpose() }).await {
+                            Ok(Some(chunk)) => {
+                                (offset, attempts) = (offset + chunk.len() as u64, 0);
+                                sink(chunk)?;
+                            }
+                            _ if offset >= size => return Ok(()),
+                            Ok(None) => break format!("it ended after {offset} of {size} bytes"),
+                            Err(error) => break text(error),
+                        }
+                    }
+                }
+                Err(error @ object_store::Error::Generic { .. }) => text(error),
+                Err(error) => return Err(text(error)),
+            };
+            if attempts >= DOWNLOAD_ATTEMPTS {
+                return Err(error);
+            }
+        }
+    }
+}
+
+impl ObjectStore for Store {
+    fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
+        Box::pin(async move {
+            let (mut objects, mut found) = (self.inner.list(Some(&self.prefix)), Vec::new());
+            while let Some(object) =
+                within(self.timeout, async { objects.next().await.transpose() })
+                    .await
+                    .map_err(text)?
+            {
+                let parts = object.location.prefix_match(&self.prefix).into_iter().flatten();
+                let parts: Vec<String> = parts.map(|part| part.as_ref().to_string()).collect();
+                found.push(Object { name: parts.join("/"), bytes: object.size });
+            }
+            Ok(found)
+        })
     }
 
-    pub async fn remove(&self, kept: &Kept) -> Result<(), String> {
-        self.store.delete(&kept.location).await.map_err(text)
+    fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
+        Box::pin(self.download(self.key(name), sink))
     }
 
-    pub async fn changes(&self, kept: &Kept) -> Result<Changes, String> {
-        let packed = self.store.get(&kept.location).await.map_err(text)?.bytes().await;
-        let wrong = |what: String| format!("{} is damaged: {what}", kept.location);
-        let mut unpacked = GzDecoder::new(Unpacked(Vec::new()));
-        unpacked.write_all(&packed.map_err(text)?).map_err(|error| wrong(text(error)))?;
-        let Unpacked(unpacked) = unpacked.finish().map_err(|error| wrong(text(error)))?;
-        let changes =
-            Changes::decode(&Bytes::from(unpacked)).map_err(|error| wrong(text(error)))?;
-        let ends = |change: Option<&backup::Change>| change.map(|change| change.revision);
-        let found = (ends(changes.changes.first()), ends(changes.changes.last()));
-        if found != (Some(kept.first), Some(kept.last)) {
-            return Err(wrong("it has other revisions than its name".into()));
-        }
-        Ok(changes)
+    fn put<'a>(
+        &'a self,
+        name: &'a str,
+        chunks: Chunks<'a>,
+    ) -> BoxFutureRef<'a, Result<(), String>> {
+        Box::pin(self.upload(self.key(name), chunks))
     }
 
-    /// The base as a file at `path`, which is compared with its sum.
-    pub async fn base(&self, kept: &Kept, path: &Path) -> Result<backup::Snapshot, String> {
-        let wrong = |what: String| format!("{} is damaged: {what}", kept.location);
-        // Never through a link that somebody has put there, and for nobody else to read.
-        let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-        let mut unpacked = GzDecoder::new(file.map_err(text)?);
-        let mut packed = self.store.get(&kept.location).await.map_err(text)?.into_stream();
-        while let Some(piece) = packed.next().await {
-            let piece = piece.map_err(text)?;
-            unpacked.write_all(&piece).map_err(|error| wrong(text(error)))?;
+    fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
+        Box::pin(async move {
+            match within(self.timeout, self.inner.delete(&self.key(name))).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                deleted => deleted.map_err(text),
+            }
+        })
+    }
+}
+
+/// A private directory, locked while it is in use so that those of killed processes can be told apart.
+struct Scratch {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Scratch {
+    fn create(candidates: &[&Path]) -> Result<Scratch, String> {
+        let mut failures = Vec::new();
+        for parent in candidates {
+            match Scratch::create_in(parent) {
+                Ok(scratch) => return Ok(scratch),
+                Err(error) => failures.push(format!("{}: {error}", parent.display())),
+            }
         }
-        unpacked.finish().map_err(|error| wrong(text(error)))?;
-        let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-        let source = backup::open(&disk, path).map_err(|error| wrong(text(error)))?;
-        source.check_sum().map_err(|error| wrong(text(error)))?;
-        match source {
-            Source::Snapshot(snapshot) => Ok(snapshot),
-            Source::Store(_) => Err(wrong("it is no snapshot".into())),
+        Err(format!("no scratch directory ({}); name one with --scratch-dir", failures.join("; ")))
+    }
+
+    fn create_in(parent: &Path) -> std::io::Result<Scratch> {
+        for entry in entries(parent) {
+            // A new one may not be locked yet.
+            if entry.file_name().to_string_lossy().starts_with(SCRATCH_PREFIX)
+                && entry.file_type().is_ok_and(|kind| kind.is_dir())
+                && age(&entry) > Duration::from_secs(10)
+                && File::open(entry.path()).is_ok_and(|directory| directory.try_lock().is_ok())
+            {
+                let _ = std::fs::remove_dir_all(entry.path());
+            }
         }
+        let mut random = [0; 8];
+        SystemRandom::new()
+            .fill(&mut random)
+            .map_err(|_| std::io::Error::other("no randomness"))?;
+        let path = parent.join(format!("{SCRATCH_PREFIX}{:x}", u64::from_be_bytes(random)));
+        DirBuilder::new().mode(0o700).create(&path)?;
+        let lock = File::open(&path)?;
+        // Where locks are not supported, no other process gets one either, and so none removes this.
+        let _ = lock.try_lock();
+        Ok(Scratch { path, _lock: lock })
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.path);
     }
 }
 
 /// A name for a file that is needed while this process lives. Removes those of processes that were killed.
 pub fn temporary(what: &str) -> PathBuf {
-    let (dir, prefix) = (std::env::temp_dir(), format!("quorate-{what}-"));
-    for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
+    let dir = Some(std::env::temp_dir()).filter(|dir| dir.is_dir()).unwrap_or_else(|| ".".into());
+    let prefix = format!("quorate-{what}-");
+    for entry in entries(&dir) {
         let name = entry.file_name();
         let process = name.to_str().and_then(|name| name.strip_prefix(&prefix));
+        let process = process.filter(|process| process.parse::<u32>().is_ok());
         if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {
             let _ = std::fs::remove_file(entry.path());
         }
@@ -276,65 +384,15 @@ pub fn temporary(what: &str) -> PathBuf {
     dir.join(format!("{prefix}{}", std::process::id()))
 }
 
-/// Removes what uploads that were killed have left in a directory: nobody has written to it for an hour.
-fn sweep(directory: &Path) {
-    let below = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
-    for file in below(directory).flat_map(|history| below(&history.path())) {
-        let is_part = file.file_name().to_string_lossy().contains(".gz#");
-        let written = file.metadata().and_then(|meta| meta.modified()).ok();
-        let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
-        if is_part && age > PART_AGE {
-            let _ = std::fs::remove_file(file.path());
-        }
-    }
-}
-
-/// What an object's name says.
-fn kept(name: &str, bytes: u64, location: &Location) -> Option<Kept> {
-    let number = |text: &str| i64::from_str_radix(text, 16).ok().filter(|number| *number > 0);
-    let mut parts = name.split('.');
-    let (revisions, time) = (parts.next()?, number(parts.next()?)?);
-    let ends = revisions.split_once('-').unwrap_or((revisions, revisions));
-    let (first, last) = (number(ends.0)?, number(ends.1)?);
-    let (is_base, users) = match [parts.next()?, parts.next()?] {
-        ["changes", "gz"] => (false, 0),
-        [users, "base"] => (true, u64::from_str_radix(users, 16).ok()?),
-        _ => return None,
-    };
-    Some(Kept { first, last, is_base, time, users, bytes, location: location.clone() })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kept(name: &str) -> Kept {
-        super::kept(name, 0, &Location::from(name)).expect("a name")
-    }
-
     #[test]
-    fn a_chain_has_no_gap() {
-        let all = [
-            kept("000000000000000a.1.2.base.gz"),
-            kept("000000000000000b-000000000000000f.2.changes.gz"),
-            // What was written twice, by a backup that had not heard of the first one.
-            kept("000000000000000c-0000000000000010.2.changes.gz"),
-            kept("0000000000000014.3.2.base.gz"),
-            kept("0000000000000015-0000000000000016.4.changes.gz"),
-        ];
-        let ends = |until| {
-            let chain = Chain::new(&all, until);
-            (chain.base.as_ref().map_or(0, |base| base.last), chain.after.len(), chain.last())
-        };
-        assert_eq!(ends(9), (0, 0, 0));
-        assert_eq!(ends(10), (10, 0, 10));
-        assert_eq!(ends(12), (10, 1, 15));
-        assert_eq!(ends(16), (10, 2, 16));
-        assert_eq!(ends(19), (10, 2, 16), "17 to 19 are lost");
-        assert_eq!(ends(i64::MAX), (20, 1, 22));
-        assert_eq!(super::kept("notes.txt", 0, &Location::from("notes.txt")), None);
-        assert_eq!(Chain::new(&all, 12).gap, None);
-        assert_eq!(Chain::new(&all, 19).gap, Some(17));
-        assert_eq!(Chain::new(&all, i64::MAX).gap, None, "before the newest snapshot");
+    fn only_a_providers_variables_are_options() {
+        let names = ["TOKEN", "REGION", "ENDPOINT", "TIMEOUT", "AWS_REGION", "AZURE_CLIENT_ID"];
+        let taken = options(names.into_iter().map(|name| (name.to_string(), "x".to_string())));
+        let taken: Vec<_> = taken.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(taken, ["timeout", "AWS_REGION", "AZURE_CLIENT_ID"]);
     }
 }

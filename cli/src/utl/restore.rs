@@ -3,19 +3,20 @@
 //! The flags are the server's, and mean what they mean there: who the member is and who the others are is
 //! worked out by the very code that founds a cluster.
 
-use super::follow::Chosen;
-use super::place::Place;
+use super::follow::{StateFlags, describe};
+use super::place::{Purpose, is_location};
 use super::source::{WalFlags, describe_restored, resolved};
 use crate::progress::Progress;
-use crate::{Exit, beside, serve, server_config};
+use crate::{Exit, serve, server_config};
 use clap::Args;
 use quorate::backup::{self, RestoreOptions, RestoreReport, Sum};
+use quorate::continuous;
 use quorate::io::{Disk, OsDisk, tokio_backend};
 use quorate::node::restore::RestoreError;
 use quorate::node::{Founding, RestoreConfig};
 use std::ffi::OsString;
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::runtime::Runtime;
 
@@ -24,15 +25,8 @@ pub struct Restore {
     /// A snapshot, or a copy of a server's member/snap/db, quorate's or etcd's; or what `backup run`
     /// writes to: a directory or a URL
     file: PathBuf,
-    /// Of a continuous backup: the state at this revision; the newest if left out
-    #[arg(long, conflicts_with = "to_time")]
-    to_revision: Option<i64>,
-    /// Of a continuous backup: the state at this time, as 2026-12-17T21:24:40Z
-    #[arg(long, value_parser = seconds)]
-    to_time: Option<i64>,
-    /// Of a continuous backup that has several: the cluster's id
-    #[arg(long)]
-    cluster_id: Option<String>,
+    #[command(flatten)]
+    state: StateFlags,
     /// The member's name
     #[arg(long, default_value = "default")]
     name: String,
@@ -82,12 +76,6 @@ fn hash_in_background(sum: Sum) -> Box<dyn FnOnce() -> Result<(), RestoreError>>
     }
 }
 
-/// Seconds since 1970.
-fn seconds(text: &str) -> Result<i64, String> {
-    let time = chrono::DateTime::parse_from_rfc3339(text);
-    time.map(|time| time.timestamp()).map_err(|error| format!("{error}: say 2026-12-17T21:24:40Z"))
-}
-
 impl Restore {
     pub fn run(&self) -> Result<Exit, String> {
         if self.mark_compacted != (self.bump_revision > 0) {
@@ -118,13 +106,15 @@ impl Restore {
         let mut wanted = RestoreConfig::new(&config.data_dir, members, node, incarnation);
         wanted.wal_dir = config.wal_dir.clone();
         wanted.skip_revisions = i64::from(self.bump_revision);
-        let name = self.file.to_string_lossy();
-        let done = match name.contains("://") || self.file.is_dir() {
-            true => self.restore_continuous(&disk, &runtime, &wanted)?,
-            false => self.restore_file(&disk, &wanted)?,
+        let (done, state) = if is_location(&self.file) {
+            self.restore_continuous(&disk, &runtime, &wanted)?
+        } else {
+            let done = self.restore_file(&disk, &wanted)?;
+            eprint!("{}", describe_restored(&self.file, &done, wanted.skip_revisions));
+            (done, String::new())
         };
-        eprint!("{}", describe_restored(&self.file, &done, wanted.skip_revisions));
         let mut text: String = warnings.iter().map(|warning| format!("{warning}\n")).collect();
+        text.push_str(&state);
         for member in &wanted.members {
             let is_this = if member.id == node { ", which is this one" } else { "" };
             writeln!(
@@ -143,26 +133,22 @@ impl Restore {
         Ok(Exit::print(text))
     }
 
+    /// Also returns the lines that say which state was restored.
     fn restore_continuous(
         &self,
         disk: &Arc<dyn Disk>,
         runtime: &Runtime,
         wanted: &RestoreConfig,
-    ) -> Result<RestoreReport, String> {
-        let aside = beside(&wanted.data_dir, "unpacked");
-        // Of an attempt that was killed.
-        let _ = disk.unlink(&aside);
-        let place = Place::open(&self.file.to_string_lossy())?;
-        let until = (self.to_revision, self.to_time);
-        let chosen = Chosen::new(&place, self.cluster_id.as_deref(), until, &aside);
-        let done = runtime.block_on(chosen).and_then(|chosen| {
-            let _shown = Progress::of_reading("restore", &self.file, 1);
-            let mut source = chosen.read(place, runtime);
-            backup::restore_source(disk, &mut source, self.allow_incomplete, wanted)
-                .map_err(|error| error.to_string())
-        });
-        let _ = disk.unlink(&aside);
-        done
+    ) -> Result<(RestoreReport, String), String> {
+        let name = self.file.to_string_lossy();
+        // The uncompressed backup is about as large as the data directory, so it goes to the same file system.
+        let parent = wanted.data_dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let place = self.state.place.open(&name, Purpose::Read(parent.or(Some(Path::new(".")))))?;
+        let selection = self.state.selection(self.allow_incomplete);
+        let prepared = runtime.block_on(continuous::prepare(&place.location, &selection));
+        let mut prepared = prepared.map_err(|error| format!("{name}: {error}"))?;
+        let done = backup::restore_source(disk, &mut prepared, self.allow_incomplete, wanted);
+        Ok((done.map_err(|error| error.to_string())?, describe(&prepared.report)))
     }
 
     fn restore_file(
@@ -170,13 +156,7 @@ impl Restore {
         disk: &Arc<dyn Disk>,
         wanted: &RestoreConfig,
     ) -> Result<RestoreReport, String> {
-        if self.to_revision.is_some() || self.to_time.is_some() {
-            return Err(
-                "--to-revision and --to-time need a continuous backup: a snapshot is of one \
-                        moment"
-                    .to_string(),
-            );
-        }
+        self.state.refuse_for_file()?;
         let options = RestoreOptions {
             skip_hash_check: self.skip_hash_check,
             allow_incomplete: self.allow_incomplete,

@@ -6,21 +6,25 @@ use super::super::connect::RETRY;
 use super::super::{Ctl, Done, Failure, INTERRUPTED, interrupted, snapshot};
 use super::{bytes, one};
 use crate::progress::Progress;
+use crate::utl::follow::{StateFlags, describe};
+use crate::utl::place::{Purpose, is_location};
 use crate::utl::{WalFlags, temporary};
 use bytes::BytesMut;
 use clap::{Args, value_parser};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::backup::{self, Image, Pieces, Snapshot, SnapshotWriter, Source};
+use quorate::backup::{self, Image, Snapshot, SnapshotWriter, Source};
 use quorate::codec::load::encode_piece;
+use quorate::continuous::{self, Target};
 use quorate::io::{Disk, OsDisk, biased_select};
 use quorate::node::{RestoreError, RestoreSource as _};
 use quorate::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::types::load::Piece;
 use quorate::types::version::QUORATE_VERSION;
 use quorate::types::{GroupId, Phase};
 use ring::digest::{SHA256, digest};
 use settings::Settings;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::Code;
@@ -45,6 +49,26 @@ pub struct New {
     #[arg(long)]
     copies: Option<u64>,
 }
+
+/// What `keyspace restore` reads.
+#[derive(Args)]
+pub struct Origin {
+    /// A snapshot, a copy of a member's store file, or the location of a continuous backup
+    file: PathBuf,
+    /// The keyspace's name in the backup. If left out: `default` in a file, NAME in a continuous backup
+    #[arg(long)]
+    from: Option<String>,
+    #[command(flatten)]
+    state: StateFlags,
+    /// Continuous backup: accept the keyspace's last stored state if it was not followed to the wanted time
+    #[arg(long)]
+    allow_incomplete: bool,
+    #[command(flatten)]
+    wal: WalFlags,
+}
+
+/// Yields the chunks of a keyspace, and then `None`.
+type Pieces<'a> = &'a mut dyn FnMut() -> Result<Option<Piece>, RestoreError>;
 
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Failure {
@@ -82,18 +106,42 @@ impl New {
         done
     }
 
-    /// Of the keyspace that the file calls `from`.
-    pub(super) async fn restore(&self, ctl: &Ctl, file: &Path, from: &str) -> Done {
-        self.restore_with(ctl, file, from, &WalFlags::default()).await
+    pub(super) async fn restore(&self, ctl: &Ctl, origin: &Origin) -> Done {
+        if is_location(&origin.file) {
+            return self.restore_continuous(ctl, origin).await;
+        }
+        origin.state.refuse_for_file()?;
+        let from = origin.from.as_deref().unwrap_or(DEFAULT_KEYSPACE);
+        self.restore_file(ctl, &origin.file, from, &origin.wal).await
     }
 
-    pub(super) async fn restore_with(
-        &self,
-        ctl: &Ctl,
-        file: &Path,
-        from: &str,
-        wal: &WalFlags,
-    ) -> Done {
+    async fn restore_continuous(&self, ctl: &Ctl, origin: &Origin) -> Done {
+        let mut selection = origin.state.selection(origin.allow_incomplete);
+        selection.keyspace = Some(origin.from.clone().unwrap_or_else(|| self.name.clone()));
+        match (self.rev, selection.target) {
+            (None, _) => {}
+            (Some(revision), Target::Latest) => selection.target = Target::Revision(revision),
+            (Some(_), _) => {
+                return Err(Failure::usage("give only one of --rev, --to-revision and --to-time"));
+            }
+        }
+        let name = origin.file.to_string_lossy();
+        let place = origin.state.place.open(&name, Purpose::Read(None))?;
+        let prepared = continuous::prepare(&place.location, &selection).await.map_err(|error| {
+            let is_unknown = origin.from.is_none() && error.to_string().contains("has no keyspace");
+            format!("{name}: {error}{}", if is_unknown { "; --from names the source" } else { "" })
+        })?;
+        let (report, (info, replicas)) = (&prepared.report, prepared.settings());
+        let settings = Settings::of(info, replicas);
+        let recipe = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
+        let mut replay = prepared.replay()?;
+        self.create(ctl, &recipe, &mut || replay.next_piece(self.bump_revision), settings).await?;
+        eprint!("{}", describe(report));
+        Ok(())
+    }
+
+    /// Of the keyspace that the file calls `from`.
+    async fn restore_file(&self, ctl: &Ctl, file: &Path, from: &str, wal: &WalFlags) -> Done {
         let source = wal.open(file)?;
         source.check_sum()?;
         let is_wanted = |group, name: &str| {
@@ -134,14 +182,25 @@ impl New {
         ctl: &Ctl,
         snapshot: &Snapshot,
         group: GroupId,
-        mut settings: Settings,
+        settings: Settings,
     ) -> Done {
-        let pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
-        let interrupted = interrupted()?;
+        let mut pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
         // All that the pieces depend on: the same command goes on with what a killed one has left.
         let recipe =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
-        let recipe = digest(&SHA256, format!("{recipe:?}").as_bytes());
+        self.create(ctl, &format!("{recipe:?}"), &mut || pieces.next_piece(), settings).await
+    }
+
+    /// `recipe` names everything that the pieces depend on.
+    async fn create(
+        &self,
+        ctl: &Ctl,
+        recipe: &str,
+        pieces: Pieces<'_>,
+        mut settings: Settings,
+    ) -> Done {
+        let interrupted = interrupted()?;
+        let recipe = digest(&SHA256, recipe.as_bytes());
         let copies = match self.copies {
             Some(copies) => copies,
             None => settings.possible_replicas(ctl, &self.name).await?,
@@ -180,12 +239,12 @@ impl New {
 async fn load(
     ctl: &Ctl,
     mut keyspace: pb::Keyspace,
-    mut pieces: Pieces<'_>,
+    pieces: Pieces<'_>,
     settings: &Settings,
 ) -> Result<pb::Keyspace, Failure> {
     let mut client = KeyspacesClient::new(ctl.member().await?);
     let mut progress = Progress::of_bytes("restore", 0);
-    while let Some(piece) = pieces.next_piece()? {
+    while let Some(piece) = pieces()? {
         let mut bytes = BytesMut::new();
         encode_piece(&piece, &mut bytes);
         let pb::Keyspace { name, cluster_id, .. } = keyspace;

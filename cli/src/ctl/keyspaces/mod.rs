@@ -69,14 +69,12 @@ pub enum Keyspace {
     },
     /// Write a snapshot of one, which etcd takes too, without being one of its users
     Export { name: String, file: PathBuf },
-    /// Make a keyspace of a snapshot, Quorate's or etcd's, with its revisions, leases and users
+    /// Make a keyspace from a snapshot or a continuous backup, with its revisions, leases and users
     Restore {
         #[command(flatten)]
         new: copy::New,
-        file: PathBuf,
-        /// Which one, of a snapshot that has all keyspaces of a cluster
-        #[arg(long, default_value = "default")]
-        from: String,
+        #[command(flatten)]
+        origin: copy::Origin,
     },
     /// Make a keyspace that is a copy of another, by way of a temporary file
     Clone {
@@ -206,7 +204,7 @@ impl Keyspace {
                 one(ctl, &client.change(request).await?.into_inner())
             }
             Keyspace::Export { name, file } => snapshot::save(ctl, Some(name), file).await,
-            Keyspace::Restore { new, file, from } => new.restore(ctl, file, from).await,
+            Keyspace::Restore { new, origin } => new.restore(ctl, origin).await,
             Keyspace::Clone { source, new } => new.clone_of(ctl, source).await,
             Keyspace::Suspend { name } => {
                 change(ctl, client, name, None, Some(Phase::Suspended)).await

@@ -6,6 +6,7 @@ use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::backup::KeyspaceSummary;
+use quorate::types::KeyspaceInfo;
 use quorate::types::keyspace::Limit;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -18,9 +19,15 @@ pub struct Settings {
 
 impl From<&KeyspaceSummary> for Settings {
     fn from(keyspace: &KeyspaceSummary) -> Settings {
-        let of = |limit| keyspace.info.limits.of(limit);
+        Settings::of(&keyspace.info, keyspace.replicas.unwrap_or(0))
+    }
+}
+
+impl Settings {
+    pub fn of(info: &KeyspaceInfo, replicas: u64) -> Settings {
+        let of = |limit| info.limits.of(limit);
         Settings {
-            quota_bytes: keyspace.info.quota_bytes,
+            quota_bytes: info.quota_bytes,
             limits: pb::KeyspaceLimits {
                 keys: of(Limit::Keys),
                 leases: of(Limit::Leases),
@@ -30,7 +37,7 @@ impl From<&KeyspaceSummary> for Settings {
                 history_ms: of(Limit::HistoryMs),
                 history_revisions: of(Limit::HistoryRevisions),
             },
-            replicas: keyspace.replicas.unwrap_or(0),
+            replicas,
         }
     }
 }

@@ -1,0 +1,182 @@
+//! One keyspace of a snapshot, with later revisions appended: the input of a continuous backup's restore.
+//!
+//! A `Replay` is consumed in one of two ways: `import` builds a keyspace in a new store, and `next_piece`
+//! cuts it into the chunks that load a keyspace of a running cluster.
+
+use super::contents::bucket_of;
+use super::reader::{Snapshot, damaged};
+use crate::auth::AuthState;
+use crate::bbolt;
+use crate::btree::Store;
+use crate::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
+use crate::node::restore::RestoreError;
+use crate::types::load::{End, Piece, Version};
+use crate::types::{GroupId, LeaseId};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+const PIECE_BYTES: usize = 128 << 10;
+const PIECE_LEASES: usize = 2_000;
+/// TTL of a lease that keys are attached to, but whose own TTL was never recorded.
+const UNKNOWN_LEASE_SECONDS: i64 = 60;
+
+/// Versions of keys in revision order, read one at a time.
+pub type Versions = Box<dyn Iterator<Item = Result<Version, RestoreError>> + Send>;
+
+/// What a snapshot says about one keyspace, apart from its keys.
+#[derive(Clone, Debug)]
+pub struct KeyspaceMeta {
+    pub revision: i64,
+    /// Negative if the keyspace was never compacted.
+    pub compact_revision: i64,
+    /// TTL in seconds, by lease.
+    pub leases: BTreeMap<LeaseId, i64>,
+    pub users: AuthState,
+}
+
+impl Snapshot {
+    pub fn keyspace_meta(&self, group: GroupId) -> Result<KeyspaceMeta, RestoreError> {
+        let (compact_revision, _) = self.compaction(group)?;
+        let newest = self.newest_version(group)?.map_or(1, |version| version.revision.main);
+        Ok(KeyspaceMeta {
+            // etcd's compaction removes the newest version too if it is a tombstone.
+            revision: newest.max(compact_revision),
+            compact_revision,
+            leases: self.leases(group)?.iter().map(|it| (it.id, it.ttl_seconds)).collect(),
+            users: self.users(group)?,
+        })
+    }
+
+    /// The last version in the keyspace's history.
+    pub fn newest_version(&self, group: GroupId) -> Result<Option<Version>, RestoreError> {
+        let bucket = bucket_of(group, "key");
+        let last = self.reader.last(bucket.as_bytes()).map_err(damaged)?;
+        last.map(|(key, value)| self.version(&bucket, &key, value)).transpose()
+    }
+}
+
+pub struct Replay {
+    snapshot: Snapshot,
+    bucket: String,
+    cursor: Option<bbolt::Cursor>,
+    later: Versions,
+    /// The state to arrive at.
+    target: KeyspaceMeta,
+    /// The newest revision that was read.
+    revision: i64,
+    /// Live keys whose lease is not among the target's.
+    orphans: BTreeMap<Bytes, LeaseId>,
+    pieces: u64,
+    is_finished: bool,
+}
+
+impl Replay {
+    /// The history of `group` in the snapshot, followed by `later`, which must hold every revision after the
+    /// snapshot's up to `target.revision`.
+    pub fn new(
+        snapshot: Snapshot,
+        group: GroupId,
+        later: Versions,
+        mut target: KeyspaceMeta,
+    ) -> Result<Replay, RestoreError> {
+        let base = snapshot.keyspace_meta(group)?;
+        target.compact_revision = target.compact_revision.max(base.compact_revision);
+        if target.compact_revision > target.revision || base.revision > target.revision {
+            return Err(snapshot.wrong("meta", "a revision no later than the one to restore"));
+        }
+        let bucket = bucket_of(group, "key");
+        Ok(Replay {
+            cursor: Some(snapshot.reader.bucket(bucket.as_bytes()).map_err(damaged)?),
+            snapshot,
+            bucket,
+            later,
+            target,
+            revision: base.revision,
+            orphans: BTreeMap::new(),
+            pieces: 0,
+            is_finished: false,
+        })
+    }
+
+    fn next_version(&mut self) -> Result<Option<Version>, RestoreError> {
+        let version = match self.cursor.as_mut().map(bbolt::Cursor::next_entry) {
+            Some(Ok(Some((key, value)))) => self.snapshot.version(&self.bucket, &key, value)?,
+            Some(Err(error)) => return Err(damaged(error)),
+            Some(Ok(None)) | None => {
+                self.cursor = None;
+                let Some(version) = self.next_later()? else { return Ok(None) };
+                version
+            }
+        };
+        if version.lease.is_none() || self.target.leases.contains_key(&version.lease) {
+            self.orphans.remove(&version.key);
+        } else {
+            self.orphans.insert(Bytes::copy_from_slice(&version.key), version.lease);
+        }
+        Ok(Some(version))
+    }
+
+    fn next_later(&mut self) -> Result<Option<Version>, RestoreError> {
+        let version = self.later.next().transpose()?;
+        let is_next = match &version {
+            Some(it) => it.revision.main == self.revision + i64::from(it.revision.sub == 0),
+            None => self.revision == self.target.revision,
+        };
+        if !is_next {
+            let missing = self.revision + 1;
+            return Err(RestoreError::NoSource(format!("revision {missing} is missing")));
+        }
+        match &version {
+            Some(version) => self.revision = version.revision.main,
+            None => {
+                let orphans = std::mem::take(&mut self.orphans).into_values();
+                self.target.leases.extend(orphans.map(|lease| (lease, UNKNOWN_LEASE_SECONDS)));
+            }
+        }
+        Ok(version)
+    }
+
+    /// Builds the keyspace in the trees of `group`, which must be empty. Alarms are not restored: they were
+    /// about other members.
+    pub fn import(mut self, store: &Store, group: GroupId) -> Result<Keyspace, RestoreError> {
+        let mut import = Import::new(store, group, self.target.compact_revision);
+        while let Some(version) = self.next_version()? {
+            import.push(&(&version).into())?;
+        }
+        let KeyspaceMeta { revision, compact_revision, leases, users } = self.target;
+        let lease = |(id, ttl_seconds)| LeaseInfo { id, ttl_seconds, ..LeaseInfo::default() };
+        Ok(import.finish(ImportedState {
+            revision,
+            compaction_pending: compact_revision >= 0,
+            leases: leases.into_iter().map(lease).collect(),
+            auth: users,
+            ..ImportedState::default()
+        })?)
+    }
+
+    /// The next chunk for `Keyspaces.Load`, or `None` after the last.
+    pub fn next_piece(&mut self, skip_revisions: i64) -> Result<Option<Piece>, RestoreError> {
+        if self.is_finished {
+            return Ok(None);
+        }
+        let (mut piece, mut bytes) = (Piece { number: self.pieces, ..Piece::default() }, 0);
+        self.pieces += 1;
+        while bytes < PIECE_BYTES
+            && let Some(version) = self.next_version()?
+        {
+            bytes += version.cost_bytes();
+            piece.versions.push(version);
+        }
+        if piece.versions.is_empty() {
+            let leases = std::iter::from_fn(|| self.target.leases.pop_first());
+            piece.leases.extend(leases.take(PIECE_LEASES));
+            self.is_finished = piece.leases.is_empty();
+        }
+        if self.is_finished {
+            let KeyspaceMeta { compact_revision, users, .. } = &self.target;
+            let (compact_revision, users) = (*compact_revision, users.rows());
+            piece.end = Some(End { compact_revision, skip_revisions, users });
+        }
+        Ok(Some(piece))
+    }
+}

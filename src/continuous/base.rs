@@ -1,0 +1,128 @@
+//! Base snapshots on their way from a server to the object store, and back to a scratch file.
+
+use super::Error;
+use super::state::witness;
+use super::store::{Location, ScratchFile};
+use crate::api::proto::mvccpb::KeyValue;
+use crate::backup::{self, Snapshot, Source};
+use crate::io::OpenMode;
+use crate::node::restore::RestoreError;
+use crate::types::GroupId;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::read::GzEncoder;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use std::io::Read;
+use std::sync::Arc;
+
+const CHUNK_BYTES: u64 = 128 << 10;
+
+/// Writes a snapshot to a scratch file, and checks the SHA-256 at its end.
+pub struct SnapshotFile {
+    file: Arc<dyn crate::io::File>,
+    length: u64,
+    digest: Context,
+    /// The last bytes, which may turn out to be the checksum.
+    tail: Vec<u8>,
+}
+
+impl SnapshotFile {
+    pub fn create(scratch: &ScratchFile) -> Result<SnapshotFile, Error> {
+        let file = scratch.create()?;
+        Ok(SnapshotFile { file, length: 0, digest: Context::new(&SHA256), tail: Vec::new() })
+    }
+
+    pub fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.file.write_at(&[bytes], self.length)?;
+        self.length += bytes.len() as u64;
+        self.tail.extend_from_slice(bytes);
+        let body = self.tail.len().saturating_sub(SHA256_OUTPUT_LEN);
+        self.digest.update(&self.tail[..body]);
+        self.tail.drain(..body);
+        Ok(())
+    }
+
+    pub fn has_right_checksum(self) -> bool {
+        self.digest.finish().as_ref() == self.tail
+    }
+}
+
+/// The scratch file that an object is downloaded to.
+pub fn scratch_name(object: &str) -> String {
+    object.replace('/', "_")
+}
+
+pub fn open(file: &ScratchFile) -> Result<Snapshot, RestoreError> {
+    match backup::open(&file.disk, &file.path)? {
+        Source::Snapshot(snapshot) => Ok(snapshot),
+        Source::Store(_) => Err(RestoreError::NoSnapshot { path: file.path.clone() }),
+    }
+}
+
+/// The snapshot's newest version, if it is a put.
+pub fn newest_put(snapshot: &Snapshot) -> Result<Option<KeyValue>, RestoreError> {
+    let version = snapshot.newest_version(GroupId::ROOT)?.filter(|it| !it.key.is_empty());
+    Ok(version.and_then(|version| {
+        Some(witness(&KeyValue {
+            value: version.value?,
+            key: version.key,
+            create_revision: version.create,
+            mod_revision: version.revision.main,
+            version: version.version,
+            lease: version.lease.0,
+        }))
+    }))
+}
+
+struct FileReader {
+    file: Arc<dyn crate::io::File>,
+    offset: u64,
+}
+
+impl Read for FileReader {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let read = self.file.read_at(buffer, self.offset).map_err(std::io::Error::other)?;
+        self.offset += read as u64;
+        Ok(read)
+    }
+}
+
+impl Location {
+    pub(super) async fn upload_base(&self, name: &str, file: &ScratchFile) -> Result<(), Error> {
+        let reader = FileReader { file: file.disk.open(&file.path, OpenMode::Read)?, offset: 0 };
+        let mut encoder = GzEncoder::new(reader, Compression::fast());
+        let mut chunks = std::iter::from_fn(|| {
+            // One read yields as soon as there is output, so that compression never blocks for long.
+            let mut chunk = vec![0; CHUNK_BYTES as usize];
+            match encoder.read(&mut chunk) {
+                Ok(0) => None,
+                Ok(read) => Some(Ok(Bytes::copy_from_slice(&chunk[..read]))),
+                Err(error) => Some(Err(error.to_string())),
+            }
+        });
+        let written = self.store.put(name, &mut chunks).await;
+        written.map_err(|why| Error::Store(format!("cannot write {name}: {why}")))
+    }
+
+    /// Downloads a base, and checks that it is a whole snapshot of the expected revision.
+    pub(super) async fn download_base(
+        &self,
+        name: &str,
+        revision: i64,
+    ) -> Result<ScratchFile, Error> {
+        let scratch = self.scratch_file(&scratch_name(name));
+        let mut file = SnapshotFile::create(&scratch)?;
+        self.download(name, &mut |bytes| file.append(bytes)).await?;
+        if !file.has_right_checksum() {
+            return Err(Error::damaged(name, "its SHA-256 does not match"));
+        }
+        let revisions = open(&scratch).and_then(|snapshot| {
+            // Format 1 named a base after its newest version, even if a compaction was newer.
+            Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
+        });
+        if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {
+            return Err(Error::damaged(name, "it has another revision than its name"));
+        }
+        Ok(scratch)
+    }
+}

@@ -1,0 +1,597 @@
+//! Follows one keyspace: proves that it continues the stored history, then records what happens in it.
+//!
+//! Four loops run side by side, so that none of them waits for a slow other one:
+//!
+//! - `read` records each revision as the watch delivers it;
+//! - `probe` asks for the newest revision, leases and users, and confirms coverage once `read` has caught up;
+//! - `take_bases` uploads snapshots. The watch goes on meanwhile, so a new base leaves no hole;
+//! - `anchor` keeps a hash of the server's history for the next proof.
+//!
+//! All four end when the watch does. An unbroken watch is the evidence that their answers come from the same
+//! history.
+
+use super::connection::Client;
+use super::format::{
+    Anchor, Base, Change, DEFAULT, Entry, KeyspaceState, Leases, Members, Name, NewBase, Settings,
+    Users,
+};
+use super::journal::{Journal, Now};
+use super::run::Shared;
+use super::source::{Known, Probe, Protocol, Source, UsersPoller, Watch};
+use super::{Error, base, lock, millis};
+use crate::api::proto::mvccpb::{Event, KeyValue};
+use crate::backup::KeyspaceMeta;
+use crate::io::{Mono, biased_select, until, yield_now};
+use crate::types::GroupId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tonic::Status;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often leases and users are read. Also the probe interval in clusters with many keyspaces.
+const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// With more keyspaces than this, idle ones are not watched or woken, so that servers can evict them.
+const ALWAYS_WATCHED_MAX: usize = 64;
+/// A watch that is silent for this long is idle, or stuck if the keyspace has newer revisions.
+const SILENCE: Duration = Duration::from_secs(30);
+/// Revisions after which the anchor is renewed. A proof reads those after the anchor again.
+const ANCHOR_REVISIONS: i64 = 100_000;
+
+/// Why an attempt to follow ended.
+pub enum Stop {
+    Failed(String),
+    /// The next revision is no longer available. A new chain must begin.
+    Compacted,
+    /// The server has another history than the backup.
+    Diverged(String),
+}
+
+impl From<Status> for Stop {
+    fn from(status: Status) -> Stop {
+        Stop::Failed(match status.message() {
+            "" => status.code().to_string(),
+            message => message.to_string(),
+        })
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        Stop::Failed(error.to_string())
+    }
+}
+
+/// Follows a keyspace until the history diverges. The default keyspace also returns when it fails, because that
+/// calls for another connection; a named one tries again.
+pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
+    let mut resumes = true;
+    loop {
+        let Err(stop) = attempt(shared, client, id, resumes).await;
+        resumes = !matches!(stop, Stop::Compacted);
+        match stop {
+            Stop::Failed(problem) if id != DEFAULT => {
+                shared.journal(|journal, _| journal.fail(id, &problem));
+                shared.sleep(RETRY_INTERVAL).await;
+            }
+            Stop::Compacted => shared.sleep(PROBE_INTERVAL).await,
+            stop => return stop,
+        }
+    }
+}
+
+async fn attempt(
+    shared: &Shared,
+    client: &Arc<Client>,
+    id: u64,
+    resumes: bool,
+) -> Result<Infallible, Stop> {
+    let stored = shared.journal(|journal, _| journal.state.keyspaces.get(&id).cloned());
+    let stored = stored.ok_or_else(|| Stop::Failed("it has been deleted".to_string()))?;
+    let timeout = shared.options.request_timeout;
+    let (source, head) = Source::open(client, timeout, id, &stored.settings).await?;
+    let follower = Follower {
+        shared,
+        id,
+        name: stored.settings.name.clone(),
+        source,
+        progress: Mutex::new(Progress { head: head.revision, ..Progress::default() }),
+        changed: Notify::new(),
+        hurry: Notify::new(),
+    };
+    follower.check_identity(&head)?;
+    if head.revision < stored.revision {
+        return Err(follower.diverged(&format!("it is at revision {}", head.revision), &stored));
+    }
+    let permit = shared.proofs.acquire().await;
+    let resumed = if resumes { follower.resume(&stored).await? } else { None };
+    let watch = match resumed {
+        Some(watch) => watch,
+        None => follower.begin_chain(&stored, head.revision).await?,
+    };
+    drop(permit);
+    follower.liveness(|liveness| liveness.is_proving = false);
+    biased_select! {
+        stop = follower.read(watch) => stop,
+        stop = follower.probe() => stop,
+        stop = follower.take_bases() => stop,
+        stop = follower.anchor() => stop,
+    }
+}
+
+struct Follower<'a> {
+    shared: &'a Shared,
+    id: u64,
+    name: String,
+    source: Source,
+    progress: Mutex<Progress>,
+    /// Notified whenever `progress` has changed.
+    changed: Notify,
+    /// Asks for a probe before its time.
+    hurry: Notify,
+}
+
+#[derive(Default)]
+struct Progress {
+    chain: u64,
+    /// The newest revision that is recorded, and the chain's digest there.
+    revision: i64,
+    digest: u64,
+    /// The newest revision that the server is known to have.
+    head: i64,
+    /// The newest base of this chain that is recorded.
+    base: Option<Base>,
+    /// A base that waits for the next probe to record it.
+    uploaded: Option<Uploaded>,
+    is_taking_base: bool,
+    /// With etcd's API, users are only found in bases: the server's version of them, and the newest base's.
+    users_version: Option<u64>,
+    base_users_version: u64,
+    anchor: Option<Anchor>,
+    is_anchor_due: bool,
+    /// The leases of the last probe that listed them.
+    leases: Arc<BTreeMap<i64, i64>>,
+    /// Leases first seen in a change after that, with their TTL and the last revision that mentions them.
+    new_leases: BTreeMap<i64, (i64, i64)>,
+}
+
+struct Uploaded {
+    base: Base,
+    meta: KeyspaceMeta,
+    witness: Option<KeyValue>,
+    users_version: u64,
+}
+
+impl Follower<'_> {
+    fn update<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
+        let result = change(&mut lock(&self.progress));
+        self.changed.notify_waiters();
+        result
+    }
+
+    fn get<T>(&self, read: impl FnOnce(&Progress) -> T) -> T {
+        read(&lock(&self.progress))
+    }
+
+    async fn wait(&self, condition: impl Fn(&Progress) -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            if self.get(&condition) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    fn liveness(&self, change: impl FnOnce(&mut super::journal::Liveness)) {
+        self.shared.journal(|journal, _| journal.liveness.get_mut(&self.id).map(change));
+    }
+
+    fn is_one_of_many(&self) -> bool {
+        self.id != DEFAULT
+            && self.shared.journal(|journal, _| journal.liveness.len() > ALWAYS_WATCHED_MAX)
+    }
+
+    fn diverged(&self, evidence: &str, stored: &KeyspaceState) -> Stop {
+        let (name, revision) = (&self.name, stored.revision);
+        Stop::Diverged(format!(
+            "keyspace {name} does not continue the backup's revision {revision}: {evidence}"
+        ))
+    }
+
+    fn check_identity(&self, probe: &Probe) -> Result<(), Stop> {
+        self.shared.journal(|journal, _| {
+            if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
+                return Err(Stop::Failed(
+                    "the endpoint now belongs to another cluster".to_string(),
+                ));
+            }
+            let (known, found) = (&journal.state.members, &probe.members);
+            if !known.is_empty() && !found.is_empty() && !found.iter().any(|it| known.contains(it))
+            {
+                return Err(Stop::Diverged("all members have new data directories".to_string()));
+            }
+            Ok(())
+        })
+    }
+
+    /// Continues the stored chain if the server provably has the same history: the same hash at the anchor, and
+    /// the same revisions after it. `None` if that can be neither proven nor disproven.
+    async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
+        let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
+        let mut watch = self.source.watch(anchor.revision + 1).await?;
+        match self.source.hash(anchor.revision).await? {
+            Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
+            // A compaction changes the hash.
+            Some((_, compacted)) if compacted > anchor.compact_revision => return Ok(None),
+            Some(_) => return Err(self.diverged("its history has another hash", stored)),
+            None => return Ok(None),
+        }
+        let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
+        while revision < stored.revision {
+            let Some(batch) = self.source.client.within_time(SILENCE, watch.next()).await? else {
+                return Ok(None);
+            };
+            for (next, events) in batch {
+                if revision == stored.revision {
+                    newer.push((next, events));
+                } else if next == revision + 1 {
+                    digest = digest.wrapping_add(Change { events, ..Change::default() }.digest());
+                    revision = next;
+                } else {
+                    return Ok(None);
+                }
+            }
+            yield_now().await;
+        }
+        if digest != stored.digest {
+            return Err(self.diverged("its last revisions have other changes", stored));
+        }
+        self.update(|progress| {
+            (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
+            (progress.base, progress.anchor) = (Some(base), Some(anchor));
+            progress.base_users_version = stored.users.version;
+            progress.leases = Arc::new(stored.leases.clone());
+        });
+        self.record(newer).await?;
+        Ok(Some(watch))
+    }
+
+    /// Begins a chain after `head`. Nothing recorded earlier is ever combined with it.
+    async fn begin_chain(&self, stored: &KeyspaceState, head: i64) -> Result<Watch, Stop> {
+        let watch = self.source.watch(head + 1).await?;
+        if let Some(witness) = &stored.witness
+            && self.source.contradicts(witness).await?
+        {
+            return Err(self.diverged("it lacks a write that the backup has", stored));
+        }
+        if stored.base.is_some() {
+            self.shared.log(&format!(
+                "keyspace {}: cannot prove that the cluster continues revision {}, usually because of a \
+                 compaction; taking a new base",
+                self.name, stored.revision
+            ));
+        }
+        self.shared.journal(|journal, now| {
+            if let Some(liveness) = journal.liveness.get_mut(&self.id) {
+                liveness.problem.get_or_insert_with(|| "its base is being taken".to_string());
+            }
+            if stored.base.is_some() {
+                journal.stall_one(self.id, now);
+            }
+        });
+        self.update(|progress| {
+            (progress.chain, progress.revision) = (self.shared.entropy.u64(), head);
+            progress.is_anchor_due = true;
+        });
+        Ok(watch)
+    }
+
+    async fn read(&self, mut watch: Watch) -> Result<Infallible, Stop> {
+        let clock = &*self.shared.clock;
+        loop {
+            self.shared.wait_for_buffer_space().await;
+            let expected = self.get(|progress| progress.head);
+            match until(clock, clock.now() + SILENCE, watch.next()).await {
+                Some(batch) => self.record(batch?.ok_or(Stop::Compacted)?).await?,
+                None if self.get(|progress| progress.revision) < expected => {
+                    return Err(Stop::Failed("the watch delivers nothing".to_string()));
+                }
+                None if self.is_one_of_many() => {
+                    drop(watch);
+                    self.wait(|progress| progress.head > progress.revision).await;
+                    watch = self.source.watch(self.get(|progress| progress.revision) + 1).await?;
+                }
+                None => {}
+            }
+            yield_now().await;
+        }
+    }
+
+    async fn record(&self, batch: Vec<(i64, Vec<Event>)>) -> Result<(), Stop> {
+        fn leases(events: &[Event]) -> impl Iterator<Item = i64> {
+            events.iter().filter_map(|event| Some(event.kv.as_ref()?.lease)).filter(|id| *id != 0)
+        }
+        let unknown: BTreeSet<i64> = self.get(|progress| {
+            let is_known =
+                |id: &i64| progress.leases.contains_key(id) || progress.new_leases.contains_key(id);
+            batch.iter().flat_map(|(_, events)| leases(events)).filter(|id| !is_known(id)).collect()
+        });
+        let mut ttls = BTreeMap::new();
+        for ids in unknown.iter().copied().collect::<Vec<_>>().chunks(10_000) {
+            ttls.extend(self.source.lease_ttls(ids.to_vec()).await?);
+        }
+        self.update(|progress| {
+            for (revision, events) in batch {
+                if revision != progress.revision + 1 {
+                    // etcd skips a revision whose only events were compacted away.
+                    return Err(Stop::Compacted);
+                }
+                let (chain, new) = (progress.chain, BTreeMap::new());
+                let mut change = Change { chain, revision, events, leases: new };
+                for id in leases(&change.events) {
+                    if let Some((_, mentioned)) = progress.new_leases.get_mut(&id) {
+                        *mentioned = revision;
+                    } else if unknown.contains(&id) {
+                        // A lease that has already ended also ends at once in a restored cluster.
+                        let ttl = ttls.get(&id).copied().unwrap_or(1);
+                        progress.new_leases.insert(id, (ttl, revision));
+                        change.leases.insert(id, ttl);
+                    }
+                }
+                progress.revision = revision;
+                progress.digest = progress.digest.wrapping_add(change.digest());
+                let entry = Entry::Change(change);
+                self.shared.journal(|journal, now| journal.record(self.id, entry, now));
+            }
+            Ok(())
+        })
+    }
+
+    async fn probe(&self) -> Result<Infallible, Stop> {
+        let (shared, clock) = (self.shared, &*self.shared.clock);
+        let (mut known, mut details_due) = (Known::default(), Mono::default());
+        let (mut poller, mut users_due) = (UsersPoller::new(shared.salt), Mono::default());
+        let mut has_catalogue = self.id == DEFAULT;
+        loop {
+            shared.wait_for_buffer_space().await;
+            let finishing = shared.finishing.notified();
+            // Taken before the probe, which then shows that the snapshot was of this very keyspace.
+            let uploaded = lock(&self.progress).uploaded.take();
+            let (began, is_last) = (clock.now(), shared.is_finishing());
+            let is_one_of_many = self.is_one_of_many();
+            known.details = is_last || is_one_of_many || uploaded.is_some() || began >= details_due;
+            if is_last || !is_one_of_many || uploaded.is_some() {
+                known.applied_index = 0;
+            }
+            self.get(|progress| {
+                known.compact_revision = progress.anchor.map_or(-1, |it| it.compact_revision);
+                known.leases = progress.leases.clone();
+            });
+            let probe = self.source.probe(&known).await?;
+            self.check_identity(&probe)?;
+            let catalogue = if has_catalogue { self.source.catalogue().await? } else { None };
+            has_catalogue = catalogue.is_some();
+            if known.details {
+                details_due = began + DETAILS_INTERVAL;
+                if self.source.protocol == Protocol::Etcd && (is_last || began >= users_due) {
+                    let entries = poller.poll(&self.source).await?;
+                    users_due = began + DETAILS_INTERVAL * entries.min(60) as u32;
+                }
+                self.update(|progress| progress.users_version = Some(poller.version));
+            }
+            if self.source.protocol == Protocol::Frozen && probe.revision != self.get(|it| it.head)
+            {
+                return Err(Stop::Compacted);
+            }
+            let head = self.update(|progress| {
+                let compared = progress.anchor.map(|anchor| anchor.compact_revision);
+                progress.is_anchor_due |=
+                    probe.is_compacted && compared == Some(known.compact_revision);
+                progress.head = progress.head.max(probe.revision);
+                progress.head
+            });
+            self.wait(|progress| progress.revision >= head).await;
+            if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
+                known.applied_index = probe.applied_index;
+                known.users_version =
+                    probe.users.as_ref().map_or(known.users_version, |it| it.version);
+                known.leases_digest = probe.leases.as_ref().map_or(known.leases_digest, |it| it.0);
+                let answers = Answers { began, is_last, probe, catalogue, uploaded };
+                self.update(|progress| {
+                    shared.journal(|journal, now| self.commit(answers, progress, journal, now));
+                });
+                if self.id == DEFAULT {
+                    shared.catalogue_changed.notify_one();
+                }
+            }
+            let interval = if is_one_of_many { DETAILS_INTERVAL } else { PROBE_INTERVAL };
+            biased_select! {
+                () = finishing => {},
+                () = self.hurry.notified() => {},
+                () = clock.sleep_until(began + interval) => {},
+            }
+        }
+    }
+
+    /// Records the outcome of a probe, all at one time.
+    fn commit(&self, answers: Answers, progress: &mut Progress, journal: &mut Journal, now: Now) {
+        let Answers { began, is_last, mut probe, catalogue, uploaded } = answers;
+        let id = self.id;
+        let Some(stored) = journal.state.keyspaces.get(&id) else { return };
+        let mut entries = Vec::new();
+        let mut stored_anchor = stored.anchor;
+        if let Some(Uploaded { base, meta, witness, users_version }) = uploaded {
+            let (revision, digest) = (progress.revision, progress.digest);
+            let new =
+                NewBase { base, revision, digest, witness, previous_revision: stored.revision };
+            entries.push(Entry::Base(Box::new(new)));
+            if self.source.protocol != Protocol::Native {
+                probe.users = Some(Users::new(users_version, &meta.users));
+            }
+            if self.source.protocol == Protocol::Frozen {
+                probe.leases =
+                    Some((0, meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect()));
+            }
+            stored_anchor = stored_anchor.filter(|_| progress.base.is_some());
+            (progress.base, progress.base_users_version) = (Some(base), users_version);
+            progress.is_taking_base = false;
+            let name =
+                if id == DEFAULT { String::new() } else { format!("keyspace {}: ", self.name) };
+            journal.messages.push(format!("{name}snapshot of revision {}", base.revision));
+        }
+        entries.extend(progress.anchor.filter(|it| Some(*it) != stored_anchor).map(Entry::Anchor));
+        entries.extend(probe.users.filter(|users| *users != stored.users).map(Entry::Users));
+        let has_new_leases = !progress.new_leases.is_empty();
+        if let Some((_, leases)) = probe.leases.take() {
+            progress.leases = Arc::new(leases);
+            entries.extend(lease_changes(progress, stored, probe.revision));
+        } else if has_new_leases && probe.has_details {
+            entries.extend(lease_changes(progress, stored, probe.revision));
+        }
+        if !probe.members.is_empty() && probe.members != journal.state.members {
+            entries.push(Entry::Members(Members { fingerprints: probe.members }));
+        }
+        journal.expire_one(id, now);
+        entries.into_iter().for_each(|entry| journal.record(id, entry, now));
+        if id == DEFAULT {
+            journal.set_catalogue(catalogue.unwrap_or_default(), began, now);
+        }
+        journal.confirm(id, began, now);
+        let has_work =
+            progress.is_taking_base || progress.is_anchor_due || self.is_base_due(progress);
+        if let Some(liveness) = journal.liveness.get_mut(&id) {
+            let is_current = liveness.probed == began;
+            liveness.is_finished = is_last && is_current && !(self.shared.options.once && has_work);
+        }
+    }
+
+    fn is_base_due(&self, progress: &Progress) -> bool {
+        let Some(users_version) = progress.users_version else { return false };
+        let Some(base) = progress.base else { return true };
+        let options = &self.shared.options;
+        let (age, is_own) = (
+            self.shared.clock.wall_ms().abs_diff(base.time_ms),
+            lock(&self.shared.based).contains(&self.id),
+        );
+        let is_old = match (is_own, options.once) {
+            (true, true) => false,
+            (true, false) => age >= millis(options.snapshot_every).max(1_000),
+            (false, _) => age >= millis(options.snapshot_every),
+        };
+        is_old
+            || self.source.protocol == Protocol::Etcd
+                && users_version != progress.base_users_version
+    }
+
+    async fn take_bases(&self) -> Result<Infallible, Stop> {
+        let mut delay = RETRY_INTERVAL;
+        loop {
+            self.wait(|progress| !progress.is_taking_base && self.is_base_due(progress)).await;
+            self.update(|progress| progress.is_taking_base = true);
+            match self.take_base().await {
+                Ok(uploaded) => {
+                    lock(&self.shared.based).insert(self.id);
+                    self.update(|progress| progress.uploaded = Some(uploaded));
+                    self.hurry.notify_one();
+                    delay = RETRY_INTERVAL;
+                }
+                // The previous base still serves, so the changes must not be interrupted.
+                Err(Stop::Failed(why))
+                    if !self.shared.options.once && self.get(|it| it.base.is_some()) =>
+                {
+                    let name = &self.name;
+                    self.shared.log(&format!("warning: keyspace {name}: no new base: {why}"));
+                    self.shared.sleep(delay).await;
+                    delay = (delay * 2).min(Duration::from_secs(600));
+                    self.update(|progress| progress.is_taking_base = false);
+                }
+                Err(stop) => return Err(stop),
+            }
+        }
+    }
+
+    async fn take_base(&self) -> Result<Uploaded, Stop> {
+        let shared = self.shared;
+        let _permit = shared.uploads.acquire().await;
+        let (chain, recorded, users_version) =
+            self.get(|it| (it.chain, it.revision, it.users_version));
+        let (history, sequence) = shared.journal(|it, _| (it.history.clone(), it.sequence));
+        self.liveness(|liveness| liveness.uploading_from = Some(sequence));
+        let time_ms = shared.clock.wall_ms();
+        let file = shared.location.scratch_file(&format!("base-{:x}", self.id));
+        self.source.snapshot(&file).await?;
+        let (meta, witness) = base::open(&file)
+            .and_then(|it| Ok((it.keyspace_meta(GroupId::ROOT)?, base::newest_put(&it)?)))
+            .map_err(Error::from)?;
+        if meta.revision < recorded {
+            return Err(Stop::Failed("the member sent an outdated snapshot".to_string()));
+        }
+        let base = Base { sequence, revision: meta.revision, time_ms, chain };
+        let name = Name::Base { keyspace: self.id, base }.within(&history);
+        shared.location.upload_base(&name, &file).await?;
+        self.update(|progress| progress.head = progress.head.max(base.revision));
+        Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
+    }
+
+    async fn anchor(&self) -> Result<Infallible, Stop> {
+        let clock = &*self.shared.clock;
+        loop {
+            self.wait(|progress| {
+                let is_outdated = |anchor: Anchor| {
+                    // Servers refuse to hash their compact revision once it is no longer the newest.
+                    let is_unusable = anchor.revision <= anchor.compact_revision;
+                    progress.revision - anchor.revision
+                        > if is_unusable { 0 } else { ANCHOR_REVISIONS }
+                };
+                let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
+                is_due && progress.revision >= progress.head
+            })
+            .await;
+            let permit = self.shared.proofs.acquire().await;
+            let (began, (revision, digest)) =
+                (clock.now(), self.get(|it| (it.revision, it.digest)));
+            // Without an anchor the next reconnect takes a base; nothing is lost.
+            let hash = self.source.hash(revision).await.ok().flatten();
+            drop(permit);
+            self.update(|progress| {
+                if let Some((hash, compact_revision)) = hash {
+                    progress.anchor = Some(Anchor { revision, compact_revision, hash, digest });
+                }
+                progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
+            });
+            self.hurry.notify_one();
+            // The hash reads the whole keyspace: keep its share of the server's time small.
+            let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
+            let rest =
+                if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };
+            self.shared.sleep(pause + rest).await;
+        }
+    }
+}
+
+struct Answers {
+    began: Mono,
+    /// The probe began after the process was asked to finish.
+    is_last: bool,
+    probe: Probe,
+    catalogue: Option<BTreeMap<u64, Settings>>,
+    uploaded: Option<Uploaded>,
+}
+
+/// How the stored leases differ from those listed at revision `listed`, and those that later changes use.
+fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
+    progress.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
+    let mut current = BTreeMap::clone(&progress.leases);
+    for (id, (ttl, _)) in &progress.new_leases {
+        current.entry(*id).or_insert(*ttl);
+    }
+    let ended: Vec<i64> =
+        stored.leases.keys().filter(|id| !current.contains_key(id)).copied().collect();
+    current.retain(|id, ttl| stored.leases.get(id) != Some(ttl));
+    (!ended.is_empty() || !current.is_empty())
+        .then_some(Entry::Leases(Leases { granted: current, ended }))
+}

@@ -1,0 +1,319 @@
+//! The objects of format 2: their names, and the protobuf messages in them.
+//!
+//! docs/recovery/continuous-backup.md describes the format. Field numbers are stored and must not change.
+
+use crate::api::proto::mvccpb::{Event, KeyValue};
+use crate::api::proto::quorate::KeyspaceRow;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use prost::{Message, Oneof};
+use std::collections::BTreeMap;
+use std::io::Write as _;
+
+pub const FORMAT: u32 = 2;
+/// The ID that stands for the default keyspace. A named keyspace has the cluster ID that its clients see.
+pub const DEFAULT: u64 = 0;
+
+/// What one backup process recorded during a span of time.
+#[derive(Clone, PartialEq, Message)]
+pub struct Segment {
+    #[prost(uint32, tag = "1")]
+    pub format: u32,
+    /// The object's own file name, so that a renamed or swapped object is detected.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The state before the first record.
+    #[prost(message, optional, tag = "3")]
+    pub checkpoint: Option<State>,
+    /// In the order of their times.
+    #[prost(message, repeated, tag = "4")]
+    pub records: Vec<Record>,
+}
+
+/// Extends a run's coverage while there is nothing to record.
+#[derive(Clone, PartialEq, Message)]
+pub struct Heartbeat {
+    /// Of the run's newest segment.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+}
+
+/// Everything that the backup knows about the cluster at one moment, except for the keys.
+#[derive(Clone, PartialEq, Message)]
+pub struct State {
+    #[prost(btree_map = "uint64, message", tag = "1")]
+    pub keyspaces: BTreeMap<u64, KeyspaceState>,
+    /// Fingerprints of the members' data directories; empty if the server has none.
+    #[prost(uint64, repeated, tag = "2")]
+    pub members: Vec<u64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct KeyspaceState {
+    #[prost(message, required, tag = "1")]
+    pub settings: Settings,
+    /// Absent until the first snapshot has been uploaded.
+    #[prost(message, optional, tag = "2")]
+    pub base: Option<Base>,
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The wrapping sum of `Change::digest` over the chain.
+    #[prost(fixed64, tag = "4")]
+    pub digest: u64,
+    /// No segment after this one has a change that is needed to reach `revision`.
+    #[prost(uint64, tag = "5")]
+    pub last_sequence: u64,
+    #[prost(message, optional, tag = "6")]
+    pub anchor: Option<Anchor>,
+    /// A recent put, with the checksum of its value in place of the value.
+    #[prost(message, optional, tag = "7")]
+    pub witness: Option<KeyValue>,
+    #[prost(message, required, tag = "8")]
+    pub users: Users,
+    /// TTL in seconds, by lease ID.
+    #[prost(btree_map = "int64, int64", tag = "9")]
+    pub leases: BTreeMap<i64, i64>,
+    /// Present while the keyspace is not covered.
+    #[prost(message, optional, tag = "10")]
+    pub stall: Option<Stall>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Settings {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(uint64, tag = "2")]
+    pub quota_bytes: u64,
+    /// A `KeyspacePhase`.
+    #[prost(int32, tag = "3")]
+    pub phase: i32,
+    /// In the order of `types::keyspace::Limit`.
+    #[prost(uint64, repeated, tag = "4")]
+    pub limits: Vec<u64>,
+    /// 0 means a replica on every member.
+    #[prost(uint64, tag = "5")]
+    pub replicas: u64,
+}
+
+/// A snapshot of one keyspace.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Base {
+    /// No segment before this one has a change that is newer than the snapshot.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
+    /// A random number shared by bases and changes that are proven to be of one unbroken history.
+    #[prost(fixed64, tag = "4")]
+    pub chain: u64,
+}
+
+/// The server's HashKV at a revision, kept to prove later that the server still has the same history.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Anchor {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    #[prost(sint64, tag = "2")]
+    pub compact_revision: i64,
+    #[prost(fixed32, tag = "3")]
+    pub hash: u32,
+    /// `KeyspaceState::digest` at that revision.
+    #[prost(fixed64, tag = "4")]
+    pub digest: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Users {
+    /// Changes whenever users, roles or the auth switch do.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// `AuthState::rows`.
+    #[prost(message, repeated, tag = "2")]
+    pub rows: Vec<KeyspaceRow>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Stall {
+    /// When the keyspace was last known to be current.
+    #[prost(uint64, tag = "1")]
+    pub since_ms: u64,
+    #[prost(string, tag = "2")]
+    pub reason: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Record {
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub keyspace: u64,
+    #[prost(oneof = "Entry", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    pub entry: Option<Entry>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub enum Entry {
+    #[prost(message, tag = "3")]
+    Change(Change),
+    /// The keyspace was created or changed.
+    #[prost(message, tag = "4")]
+    Settings(Settings),
+    #[prost(message, tag = "5")]
+    Removed(()),
+    #[prost(message, boxed, tag = "6")]
+    Base(Box<NewBase>),
+    #[prost(message, tag = "7")]
+    Anchor(Anchor),
+    #[prost(message, tag = "8")]
+    Users(Users),
+    #[prost(message, tag = "9")]
+    Leases(Leases),
+    #[prost(message, tag = "10")]
+    Stalled(Stall),
+    #[prost(message, tag = "11")]
+    Covered(()),
+    #[prost(message, tag = "12")]
+    Members(Members),
+}
+
+/// One revision.
+#[derive(Clone, PartialEq, Message)]
+pub struct Change {
+    #[prost(fixed64, tag = "1")]
+    pub chain: u64,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    #[prost(message, repeated, tag = "3")]
+    pub events: Vec<Event>,
+    /// TTLs of the leases that these events are the first to mention.
+    #[prost(btree_map = "int64, int64", tag = "4")]
+    pub leases: BTreeMap<i64, i64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NewBase {
+    #[prost(message, required, tag = "1")]
+    pub base: Base,
+    /// The newest revision recorded in the base's chain, and the digest there.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    #[prost(fixed64, tag = "3")]
+    pub digest: u64,
+    #[prost(message, optional, tag = "4")]
+    pub witness: Option<KeyValue>,
+    /// The newest revision that can be reached from the previous base.
+    #[prost(int64, tag = "5")]
+    pub previous_revision: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Leases {
+    #[prost(btree_map = "int64, int64", tag = "1")]
+    pub granted: BTreeMap<i64, i64>,
+    #[prost(int64, repeated, tag = "2")]
+    pub ended: Vec<i64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Members {
+    #[prost(uint64, repeated, tag = "1")]
+    pub fingerprints: Vec<u64>,
+}
+
+impl Entry {
+    /// Whether the entry changes which keyspaces can be restored, or from which base.
+    pub fn is_transition(&self) -> bool {
+        use Entry::{Base, Covered, Removed, Settings, Stalled};
+        matches!(self, Settings(_) | Removed(()) | Base(_) | Stalled(_) | Covered(()))
+    }
+}
+
+pub fn compress(message: &impl Message) -> Bytes {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(&message.encode_to_vec()).expect("writing to a Vec cannot fail");
+    encoder.finish().expect("writing to a Vec cannot fail").into()
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SegmentName {
+    /// Consecutive within a run. A run begins after the highest number in its history.
+    pub sequence: u64,
+    pub run: u64,
+    pub from_ms: u64,
+    pub until_ms: u64,
+    pub has_checkpoint: bool,
+    /// Lets `timeline` skip the segments that only hold changes.
+    pub has_transitions: bool,
+}
+
+/// A file name within a history. Format 1 readers recognise none of these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Name {
+    Segment(SegmentName),
+    Base {
+        keyspace: u64,
+        base: Base,
+    },
+    Heartbeat {
+        run: u64,
+    },
+    /// States before this time may have been pruned.
+    Horizon {
+        time_ms: u64,
+    },
+}
+
+impl Name {
+    pub fn parse(file: &str) -> Option<Name> {
+        // The bound keeps arithmetic on sequence numbers, times and revisions from overflowing.
+        let id = |text: &str| u64::from_str_radix(text, 16).ok();
+        let number = |text: &str| id(text).filter(|number| *number < 1 << 62);
+        let name = match file.split('.').collect::<Vec<_>>()[..] {
+            [sequence, run, from, until, flags, "changes", "gz"] => Name::Segment(SegmentName {
+                sequence: number(sequence)?,
+                run: id(run)?,
+                from_ms: number(from)?,
+                until_ms: number(until)?,
+                has_checkpoint: number(flags)? & 1 != 0,
+                has_transitions: number(flags)? & 2 != 0,
+            }),
+            [sequence, keyspace, chain, revision, time, "base", "gz"] => Name::Base {
+                keyspace: id(keyspace)?,
+                base: Base {
+                    sequence: number(sequence)?,
+                    revision: number(revision)? as i64,
+                    time_ms: number(time)?,
+                    chain: id(chain)?,
+                },
+            },
+            [run, "heartbeat", "gz"] => Name::Heartbeat { run: id(run)? },
+            [time, "horizon"] => Name::Horizon { time_ms: number(time)? },
+            _ => return None,
+        };
+        (name.file() == file).then_some(name)
+    }
+
+    pub fn file(&self) -> String {
+        match *self {
+            Name::Segment(name) => {
+                let SegmentName { sequence, run, from_ms, until_ms, .. } = name;
+                let flags = u8::from(name.has_checkpoint) | u8::from(name.has_transitions) << 1;
+                format!("{sequence:016x}.{run:x}.{from_ms:x}.{until_ms:x}.{flags:x}.changes.gz")
+            }
+            Name::Base { keyspace, base: Base { sequence, revision, time_ms, chain } } => {
+                format!("{sequence:016x}.{keyspace:x}.{chain:x}.{revision:x}.{time_ms:x}.base.gz")
+            }
+            Name::Heartbeat { run } => format!("{run:x}.heartbeat.gz"),
+            Name::Horizon { time_ms } => format!("{time_ms:x}.horizon"),
+        }
+    }
+
+    pub fn within(&self, history: &str) -> String {
+        format!("{history}/{}", self.file())
+    }
+}

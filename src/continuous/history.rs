@@ -1,0 +1,247 @@
+//! The objects of a location, grouped into histories and runs, and the replay of their records.
+
+use super::format::{Base, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, State};
+use super::store::Location;
+use super::{Error, format1};
+use prost::Message as _;
+use std::collections::BTreeMap;
+
+/// The backups of one cluster for as long as its revisions only grew.
+#[derive(Debug, Default)]
+pub struct History {
+    /// `<cluster ID>-<seconds since 1970>`, both in hexadecimal.
+    pub name: String,
+    /// Oldest first. The last one has the newest state.
+    pub runs: Vec<Run>,
+    /// Sizes by keyspace and base.
+    pub bases: BTreeMap<(u64, Base), u64>,
+    pub heartbeats: Vec<u64>,
+    pub horizons: Vec<u64>,
+    pub format1: Vec<format1::Object>,
+}
+
+/// The segments that one backup process wrote.
+#[derive(Debug, Default)]
+pub struct Run {
+    pub id: u64,
+    /// With their sizes, ascending; never empty.
+    pub segments: Vec<(SegmentName, u64)>,
+    /// The end of the newest segment, or of the heartbeat after it.
+    pub until_ms: u64,
+    /// The first segment that has not expired, or `None` if the whole run has. Earlier segments are only kept
+    /// for the changes in them.
+    pub start: Option<usize>,
+    /// Why the end of the run cannot be trusted.
+    pub problem: Option<String>,
+}
+
+impl Run {
+    pub fn segment(&self, index: usize) -> SegmentName {
+        self.segments[index].0
+    }
+
+    pub fn last(&self) -> usize {
+        self.segments.len() - 1
+    }
+
+    /// The indexes of the segments that have not expired.
+    pub fn retained(&self) -> std::ops::Range<usize> {
+        self.start.unwrap_or(self.segments.len())..self.segments.len()
+    }
+
+    /// Whether no segment is missing between this one and the one before it.
+    pub fn is_consecutive(&self, index: usize) -> bool {
+        index > 0 && self.segment(index - 1).sequence + 1 == self.segment(index).sequence
+    }
+}
+
+/// All histories, oldest first. Objects with other names are ignored.
+pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
+    let objects = location.store.list().await;
+    let objects = objects.map_err(|why| Error::Store(format!("cannot list the backup: {why}")))?;
+    let mut found = BTreeMap::<String, (History, BTreeMap<u64, Run>)>::new();
+    for object in objects {
+        let Some((directory, file)) = object.name.rsplit_once('/') else { continue };
+        let (name, old) = (Name::parse(file), format1::Object::parse(file, object.bytes));
+        if split_name(directory).is_none() || name.is_none() && old.is_none() {
+            continue;
+        }
+        let (history, runs) = found.entry(directory.to_string()).or_default();
+        history.format1.extend(old);
+        match name {
+            Some(Name::Segment(name)) => {
+                runs.entry(name.run).or_default().segments.push((name, object.bytes));
+            }
+            Some(Name::Base { keyspace, base }) => {
+                history.bases.insert((keyspace, base), object.bytes);
+            }
+            Some(Name::Heartbeat { run }) => history.heartbeats.push(run),
+            Some(Name::Horizon { time_ms }) => history.horizons.push(time_ms),
+            None => {}
+        }
+    }
+    let mut all = Vec::new();
+    for (name, (mut history, runs)) in found {
+        history.name = name;
+        history.format1.sort();
+        history.heartbeats.sort_unstable();
+        history.horizons.sort_unstable();
+        for (id, mut run) in runs {
+            run.segments.sort_unstable();
+            (run.id, run.until_ms) = (id, run.segment(run.last()).until_ms);
+            history.runs.push(run);
+        }
+        history.arrange();
+        all.push(history);
+    }
+    all.sort_by_key(History::began);
+    Ok(all)
+}
+
+/// The cluster ID and the second in a history's name, which may be below other directories.
+fn split_name(name: &str) -> Option<(u64, u64)> {
+    let (cluster, time) = name.rsplit('/').next()?.split_once('-')?;
+    let time = u64::from_str_radix(time, 16).ok().filter(|time| *time < 1 << 50)?;
+    Some((u64::from_str_radix(cluster, 16).ok()?, time))
+}
+
+impl History {
+    pub fn cluster_id(&self) -> u64 {
+        split_name(&self.name).map_or(0, |(cluster, _)| cluster)
+    }
+
+    /// Seconds since 1970.
+    pub fn began(&self) -> u64 {
+        split_name(&self.name).map_or(0, |(_, time)| time)
+    }
+
+    pub fn until_ms(&self) -> u64 {
+        let old = self.format1.iter().map(format1::Object::time_ms);
+        self.runs.iter().map(|run| run.until_ms).chain(old).max().unwrap_or(0)
+    }
+
+    /// Whether a base has been uploaded and a segment written: before that there is nothing to restore.
+    pub fn has_base(&self) -> bool {
+        !self.bases.is_empty() && !self.runs.is_empty() || self.format1.iter().any(|it| it.is_base)
+    }
+
+    pub fn segments(&self) -> Vec<(SegmentName, u64)> {
+        let mut all: Vec<_> = self.runs.iter().flat_map(|run| &run.segments).copied().collect();
+        all.sort_unstable();
+        all
+    }
+
+    /// Orders the runs, and marks what has expired.
+    pub fn arrange(&mut self) {
+        // A run that began after another one's last segment is newer, whatever the clocks said. Only runs that
+        // overlap are compared by time.
+        let newest_start = self.runs.iter().map(|run| run.segment(0).sequence).max().unwrap_or(0);
+        let order = |run: &Run| (run.segment(run.last()).sequence, run.id);
+        self.runs.sort_by_key(order);
+        let overlapping = self.runs.partition_point(|run| order(run).0 < newest_start);
+        self.runs[overlapping..].sort_by_key(|run| run.until_ms);
+        let horizon = self.horizons.iter().copied().max().unwrap_or(0);
+        let count = self.runs.len();
+        for (index, run) in self.runs.iter_mut().enumerate() {
+            let mut segments = run.segments.iter();
+            let start = segments.rposition(|(it, _)| it.has_checkpoint && it.from_ms <= horizon);
+            let is_retained = run.until_ms >= horizon || index + 1 == count;
+            run.start = is_retained.then(|| start.unwrap_or(0));
+        }
+    }
+
+    /// Extends the runs by their heartbeats.
+    pub async fn read_heartbeats(&mut self, location: &Location) -> Result<(), Error> {
+        for index in 0..self.runs.len() {
+            let run = &mut self.runs[index];
+            if !self.heartbeats.contains(&run.id) {
+                continue;
+            }
+            let name = Name::Heartbeat { run: run.id }.within(&self.name);
+            let decode = |bytes| Heartbeat::decode(bytes).map_err(|it| Error::damaged(&name, it));
+            let heartbeat = match location.read(&name).await.and_then(decode) {
+                Err(Error::Damaged(problem)) => {
+                    run.problem = Some(problem);
+                    continue;
+                }
+                heartbeat => heartbeat?,
+            };
+            let last = run.segment(run.last()).sequence;
+            if heartbeat.sequence == last {
+                run.until_ms = run.until_ms.max(heartbeat.until_ms.min(1 << 62));
+            } else if heartbeat.sequence > last {
+                // Either the run has written on since the listing, or its newest segments are lost.
+                let again = histories(location).await?;
+                let mut runs =
+                    again.iter().filter(|it| it.name == self.name).flat_map(|it| &it.runs);
+                let is_there = |it: &Run| it.segment(it.last()).sequence >= heartbeat.sequence;
+                if !runs.any(|it| it.id == run.id && is_there(it)) {
+                    run.problem = Some(missing_segment(&self.name, heartbeat.sequence).to_string());
+                }
+            }
+        }
+        self.arrange();
+        Ok(())
+    }
+
+    pub async fn read(&self, location: &Location, name: SegmentName) -> Result<Segment, Error> {
+        let object = Name::Segment(name).within(&self.name);
+        let segment = Segment::decode(location.read(&object).await?);
+        let segment = segment.map_err(|error| Error::damaged(&object, error))?;
+        if segment.format > FORMAT || segment.records.iter().any(|record| record.entry.is_none()) {
+            return Err(Error::Refused(format!(
+                "{object} was written by a newer version of quorate; use that version"
+            )));
+        }
+        if segment.name != Name::Segment(name).file()
+            || segment.checkpoint.is_some() != name.has_checkpoint
+        {
+            return Err(Error::damaged(&object, "its content belongs to another name"));
+        }
+        Ok(segment)
+    }
+
+    /// The newest segment with a checkpoint from which segment `index` can be replayed.
+    pub fn checkpoint_before(&self, run: &Run, mut index: usize) -> Result<usize, Error> {
+        while !run.segment(index).has_checkpoint {
+            if !run.is_consecutive(index) {
+                let missing = run.segment(index).sequence.saturating_sub(1);
+                return Err(missing_segment(&self.name, missing));
+            }
+            index -= 1;
+        }
+        Ok(index)
+    }
+
+    /// The state within segment `index`, after the leading records for which `includes` holds.
+    pub async fn replay(
+        &self,
+        location: &Location,
+        run: &Run,
+        index: usize,
+        includes: impl Fn(usize, &Record) -> bool,
+    ) -> Result<State, Error> {
+        let mut state = State::default();
+        for at in self.checkpoint_before(run, index)?..=index {
+            let segment = self.read(location, run.segment(at)).await?;
+            state = segment.checkpoint.unwrap_or(state);
+            for (position, record) in segment.records.iter().enumerate() {
+                if at == index && !includes(position, record) {
+                    break;
+                }
+                state.apply(record, run.segment(at).sequence);
+            }
+        }
+        Ok(state)
+    }
+
+    /// The newest state, unless the history has only objects of format 1.
+    pub async fn latest(&self, location: &Location) -> Result<Option<State>, Error> {
+        let Some(run) = self.runs.last() else { return Ok(None) };
+        self.replay(location, run, run.last(), |_, _| true).await.map(Some)
+    }
+}
+
+pub fn missing_segment(history: &str, sequence: u64) -> Error {
+    Error::Damaged(format!("{history}/{sequence:016x}.*.changes.gz is missing"))
+}

@@ -1,0 +1,266 @@
+//! `list` and `verify`. Neither writes to the location.
+
+use super::format::{Base, DEFAULT, Entry, Name, State};
+use super::history::{History, histories, missing_segment};
+use super::prepared::Prepared;
+use super::restore::{
+    KeyspaceReport, Report, Selection, Target, choose_history, download_format1, nothing_there,
+    prepare_in,
+};
+use super::store::Location;
+use super::timeline::Outage;
+use super::{Error, TOLERANCE, base, format1, millis};
+use crate::backup::Replay;
+use crate::btree::{Store, StoreIdentity, StoreOptions};
+use crate::node::restore::{RestoreError, RestoreSource as _};
+use crate::types::{ClusterId, GroupId, Incarnation, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryListing {
+    pub name: String,
+    /// Of the default keyspace, oldest first.
+    pub bases: Vec<BaseListing>,
+    /// The ranges of milliseconds, ends included, in which all keyspaces can be restored. Format 1 has none.
+    pub covered: Vec<(u64, u64)>,
+    /// Those that lasted longer than `TOLERANCE`.
+    pub outages: Vec<Outage>,
+    /// In the newest state, each with the reason if it is not followed at the end.
+    pub keyspaces: Vec<(KeyspaceReport, Option<String>)>,
+    /// Why the history could not be read to its end.
+    pub problem: Option<String>,
+}
+
+/// A base of the default keyspace, and what follows it until the next one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BaseListing {
+    pub format: u32,
+    pub first_revision: i64,
+    pub last_revision: i64,
+    pub from_ms: u64,
+    pub until_ms: u64,
+    /// Of all objects written in that time.
+    pub bytes: u64,
+}
+
+/// All histories, oldest first. An empty location is an error.
+pub async fn list(location: &Location) -> Result<Vec<HistoryListing>, Error> {
+    let mut listings = Vec::new();
+    for mut history in histories(location).await?.into_iter().filter(History::has_base) {
+        let mut listing = HistoryListing { name: history.name.clone(), ..Default::default() };
+        for chain in format1::chains(&history.format1) {
+            listing.bases.push(BaseListing {
+                format: 1,
+                first_revision: chain.base.last,
+                last_revision: chain.last().last,
+                from_ms: chain.base.time_ms(),
+                until_ms: chain.last().time_ms(),
+                bytes: chain.after.iter().fold(chain.base.bytes, |sum, it| sum + it.bytes),
+            });
+        }
+        match describe(location, &mut history, &mut listing).await {
+            Err(Error::Damaged(problem) | Error::Refused(problem)) => {
+                listing.problem = Some(problem)
+            }
+            other => other?,
+        }
+        listings.push(listing);
+    }
+    if listings.is_empty() { Err(nothing_there()) } else { Ok(listings) }
+}
+
+async fn describe(
+    location: &Location,
+    history: &mut History,
+    listing: &mut HistoryListing,
+) -> Result<(), Error> {
+    history.read_heartbeats(location).await?;
+    let (Some(state), Some(run)) = (history.latest(location).await?, history.runs.last()) else {
+        return Ok(());
+    };
+    listing.problem.clone_from(&run.problem);
+    for keyspace in state.keyspaces.values() {
+        let report = KeyspaceReport {
+            name: keyspace.settings.name.clone(),
+            revision: keyspace.base.map_or(0, |_| keyspace.revision),
+            time_ms: keyspace.stall.as_ref().map_or(run.until_ms, |stall| stall.since_ms),
+            base_revision: keyspace.base.map_or(0, |base| base.revision),
+        };
+        listing.keyspaces.push((report, keyspace.stall.as_ref().map(|stall| stall.reason.clone())));
+    }
+    listing.keyspaces[1.min(state.keyspaces.len())..].sort_by(|a, b| a.0.name.cmp(&b.0.name));
+    let mut timeline = history.timeline(location, None, |_| true).await?;
+    timeline.covered.sort_by_key(|span| span.from_ms);
+    for span in timeline.covered {
+        match listing.covered.last_mut() {
+            Some((_, until_ms)) if span.from_ms <= *until_ms + 1 => {
+                *until_ms = span.until_ms.max(*until_ms)
+            }
+            _ => listing.covered.push((span.from_ms, span.until_ms)),
+        }
+    }
+    listing.outages = timeline.outages;
+    listing.outages.retain(|it| it.until_ms.saturating_sub(it.from_ms) > millis(TOLERANCE));
+    let segments = history.segments().into_iter().map(|(name, bytes)| (name.from_ms, bytes));
+    let sizes: Vec<_> =
+        segments.chain(history.bases.iter().map(|(it, bytes)| (it.1.time_ms, *bytes))).collect();
+    let newest = state.keyspaces.get(&DEFAULT).map_or(0, |default| default.revision);
+    let mut bases = timeline.bases.into_iter().enumerate().peekable();
+    while let Some((index, (base, last_revision))) = bases.next() {
+        let next_ms = bases.peek().map(|(_, (next, _))| next.time_ms);
+        let period = if index == 0 { 0 } else { base.time_ms }..next_ms.unwrap_or(u64::MAX);
+        listing.bases.push(BaseListing {
+            format: 2,
+            first_revision: base.revision,
+            last_revision: last_revision.unwrap_or(newest),
+            from_ms: base.time_ms,
+            until_ms: next_ms.unwrap_or(run.until_ms),
+            bytes: sizes
+                .iter()
+                .filter(|(time_ms, _)| period.contains(time_ms))
+                .map(|it| it.1)
+                .sum(),
+        });
+    }
+    Ok(())
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verified {
+    /// Of the restore that was carried out.
+    pub report: Report,
+    /// How many objects were read for all retained states.
+    pub objects: usize,
+}
+
+/// Restores the selected state into the scratch directory, and then checks every other retained state: that its
+/// base can be imported, and that all revisions after that base are there.
+pub async fn verify(location: &Location, selection: &Selection) -> Result<Verified, Error> {
+    let history = choose_history(location, selection).await?;
+    let prepared = prepare_in(location, &history, selection).await?;
+    let imported: BTreeSet<_> = prepared.parts.iter().map(|part| part.base.path.clone()).collect();
+    let report = import(location, prepared)?;
+    let mut objects = 0;
+    for chain in format1::chains(&history.format1) {
+        chain.check_whole()?;
+        let whole = Selection { target: Target::Latest, ..Selection::default() };
+        import(location, download_format1(location, &history, &whole, &chain).await?)?;
+        objects += 1 + chain.after.len();
+    }
+    let (needs, segments) = check_segments(location, &history).await?;
+    for (&(keyspace, base), need) in &needs {
+        let object = Name::Base { keyspace, base }.within(&history.name);
+        if !history.bases.contains_key(&(keyspace, base)) {
+            return Err(Error::Damaged(format!("{object}, a base of keyspace {need}, is missing")));
+        }
+        if !imported.contains(&location.scratch.join(base::scratch_name(&object))) {
+            let file = location.download_base(&object, base.revision).await?;
+            with_scratch_store(location, |store| {
+                let snapshot = base::open(&file)?;
+                let meta = snapshot.keyspace_meta(GroupId::ROOT)?;
+                let replay =
+                    Replay::new(snapshot, GroupId::ROOT, Box::new(std::iter::empty()), meta)?;
+                replay.import(store, GroupId::ROOT).map(drop)
+            })?;
+        }
+    }
+    Ok(Verified { report, objects: objects + segments + needs.len() })
+}
+
+fn with_scratch_store(
+    location: &Location,
+    fill: impl FnOnce(&Store) -> Result<(), RestoreError>,
+) -> Result<(), Error> {
+    let file = location.scratch_file("store");
+    let identity =
+        StoreIdentity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
+    let store =
+        Store::create(location.disk.clone(), &file.path, identity, StoreOptions::default())?;
+    Ok(fill(&store)?)
+}
+
+fn import(location: &Location, mut prepared: Prepared) -> Result<Report, Error> {
+    with_scratch_store(location, |store| prepared.fill(store).map(drop))?;
+    Ok(prepared.report)
+}
+
+/// Reads all segments. Returns the bases that retained states use, with their keyspaces' names, and the number
+/// of segments.
+async fn check_segments(
+    location: &Location,
+    history: &History,
+) -> Result<(BTreeMap<(u64, Base), String>, usize), Error> {
+    // The highest revision that a state needs on each base.
+    let mut needs = BTreeMap::<(u64, Base), (String, i64)>::new();
+    let mut note = |state: &State, id: u64| {
+        if let Some(keyspace) = state.keyspaces.get(&id)
+            && let Some(base) = keyspace.base
+        {
+            let need =
+                needs.entry((id, base)).or_insert_with(|| (keyspace.settings.name.clone(), 0));
+            need.1 = need.1.max(keyspace.revision);
+        }
+    };
+    // The ranges of revisions that exist, by keyspace and chain.
+    let mut stored = BTreeMap::<(u64, u64), Vec<(i64, i64)>>::new();
+    let mut count = 0;
+    for run in &history.runs {
+        if let Some(problem) = run.problem.as_ref().filter(|_| run.start.is_some()) {
+            return Err(Error::Damaged(problem.clone()));
+        }
+        let mut state = State::default();
+        for (at, (name, _)) in run.segments.iter().enumerate() {
+            let is_retained = run.retained().contains(&at);
+            let is_reachable =
+                if run.start == Some(at) { name.has_checkpoint } else { run.is_consecutive(at) };
+            if is_retained && !is_reachable {
+                return Err(missing_segment(&history.name, name.sequence.saturating_sub(1)));
+            }
+            let segment = match history.read(location, *name).await {
+                // It may have been pruned since the listing. If it is needed, its revisions are missed below.
+                Err(_) if !is_retained => continue,
+                segment => segment?,
+            };
+            count += 1;
+            let damaged = |what| Error::damaged(&Name::Segment(*name).within(&history.name), what);
+            if let Some(checkpoint) = segment.checkpoint.filter(|_| is_retained) {
+                state = checkpoint;
+                state.keyspaces.keys().for_each(|id| note(&state, *id));
+            }
+            for record in &segment.records {
+                match &record.entry {
+                    Some(Entry::Change(change)) => {
+                        change.versions().ok_or_else(|| damaged("it has an invalid change"))?;
+                        let ranges = stored.entry((record.keyspace, change.chain)).or_default();
+                        match ranges.last_mut() {
+                            Some((_, last)) if *last + 1 == change.revision => *last += 1,
+                            _ => ranges.push((change.revision, change.revision)),
+                        }
+                    }
+                    Some(Entry::Users(users)) if users.decode_rows().is_none() => {
+                        return Err(damaged("it has invalid users"));
+                    }
+                    _ => {}
+                }
+                if is_retained {
+                    state.apply(record, name.sequence);
+                    note(&state, record.keyspace);
+                }
+            }
+        }
+    }
+    stored.values_mut().for_each(|ranges| ranges.sort_unstable());
+    for ((id, base), (name, needed)) in &needs {
+        let ranges = stored.get(&(*id, base.chain)).into_iter().flatten();
+        let reached = ranges.fold(base.revision, |reached, (first, last)| {
+            if *first <= reached + 1 { reached.max(*last) } else { reached }
+        });
+        if reached < *needed {
+            return Err(Error::Damaged(format!(
+                "revision {} of keyspace {name} is missing",
+                reached + 1
+            )));
+        }
+    }
+    Ok((needs.into_iter().map(|(base, (name, _))| (base, name)).collect(), count))
+}

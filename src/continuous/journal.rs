@@ -1,0 +1,364 @@
+//! The backup process's records until they are written: their times, which keyspaces are covered, and their
+//! division into segments. Synchronous; the time is an argument.
+//!
+//! A keyspace counts as covered for `TOLERANCE` after the start of its last confirmed probe. When that
+//! runs out, a `Stalled` record ends its coverage at the confirmation, or where the written segments end.
+
+use super::format::{
+    DEFAULT, Entry, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, Settings, Stall, State,
+};
+use super::{TOLERANCE, millis};
+use crate::io::Mono;
+use crate::types::keyspace::DEFAULT_KEYSPACE;
+use prost::Message as _;
+use std::collections::BTreeMap;
+
+/// Segments between two checkpoints: what a reader replays at most to find a state.
+const CHECKPOINT_SEGMENTS: u32 = 64;
+/// Memory that a record or an event takes beyond its encoded size.
+const OVERHEAD_BYTES: usize = 256;
+const NOT_RUNNING: &str = "the backup process was not running";
+
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    pub mono: Mono,
+    pub wall_ms: u64,
+}
+
+/// The state of a running backup, for metrics.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Status {
+    /// How long the oldest change has waited to be written.
+    pub lag: std::time::Duration,
+    /// When the cluster last answered, in milliseconds since 1970; 0 if it never has.
+    pub alive_ms: u64,
+    /// The newest time written at which all keyspaces were covered; 0 if this process has written none.
+    pub covered_ms: u64,
+    pub prune_failures: u64,
+    /// The default keyspace first.
+    pub keyspaces: Vec<KeyspaceStatus>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyspaceStatus {
+    pub name: String,
+    /// The newest revision that is written and can be restored; 0 before the first base.
+    pub revision: i64,
+    /// Why the keyspace is not covered at present.
+    pub problem: Option<String>,
+}
+
+/// What is known about a keyspace's follower, and is not stored.
+#[derive(Debug, Default)]
+pub struct Liveness {
+    /// When the last confirmed probe began.
+    pub probed: Mono,
+    /// When it was confirmed.
+    pub confirmed_ms: u64,
+    pub problem: Option<String>,
+    /// Failed attempts since the last confirmation.
+    pub failures: u32,
+    /// Everything that was asked of the keyspace before the process ends has been recorded.
+    pub is_finished: bool,
+    /// Its continuity with the stored history is still being checked.
+    pub is_proving: bool,
+    /// `Base::sequence` of the base that a new chain is waiting for.
+    pub uploading_from: Option<u64>,
+}
+
+/// A segment that waits to be written.
+pub struct Cut {
+    pub object: String,
+    pub segment: Segment,
+    pub bytes: usize,
+    /// When its oldest record was made.
+    pub since: Mono,
+    pub revisions: BTreeMap<u64, i64>,
+    pub covered_ms: Option<u64>,
+    /// Its checkpoint names a new base, so older objects may have expired.
+    pub allows_pruning: bool,
+}
+
+pub struct Journal {
+    pub history: String,
+    pub cluster_id: u64,
+    /// With all pending records applied.
+    pub state: State,
+    pub liveness: BTreeMap<u64, Liveness>,
+    /// Of the segment that the pending records will go into.
+    pub sequence: u64,
+    pub pending_bytes: usize,
+    pub pending_since: Option<Mono>,
+    /// The pending records make something restorable, so they should not wait for the lag.
+    pub is_urgent: bool,
+    /// Messages for the log.
+    pub messages: Vec<String>,
+    run: u64,
+    pending: Vec<Record>,
+    checkpoint: Option<State>,
+    follows_base: bool,
+    since_checkpoint: u32,
+    /// Where the next segment begins.
+    from_ms: u64,
+    /// The newest time given to anything. Times within a run never decrease.
+    newest_ms: u64,
+}
+
+impl Journal {
+    /// Begins a run after `state`, which was current at `until_ms`.
+    pub fn new(
+        (history, cluster_id): (String, u64),
+        (mut state, until_ms): (State, u64),
+        (run, sequence): (u64, u64),
+        now: Now,
+    ) -> Journal {
+        state.keyspaces.entry(DEFAULT).or_default().settings.name = DEFAULT_KEYSPACE.to_string();
+        for keyspace in state.keyspaces.values_mut() {
+            let reason = if keyspace.base.is_some() { NOT_RUNNING } else { "it has no base yet" };
+            keyspace.stall.get_or_insert(Stall { since_ms: until_ms, reason: reason.to_string() });
+        }
+        Journal {
+            history,
+            cluster_id,
+            liveness: state.keyspaces.keys().map(|id| (*id, Liveness::default())).collect(),
+            checkpoint: Some(state.clone()),
+            state,
+            sequence,
+            pending_bytes: 0,
+            pending_since: None,
+            is_urgent: false,
+            messages: Vec::new(),
+            run,
+            pending: Vec::new(),
+            follows_base: false,
+            since_checkpoint: 0,
+            from_ms: now.wall_ms,
+            newest_ms: now.wall_ms,
+        }
+    }
+
+    fn stamp(&mut self, now: Now) -> u64 {
+        self.newest_ms = self.newest_ms.max(now.wall_ms).max(self.from_ms);
+        self.newest_ms
+    }
+
+    /// Whether the wall clock has been set back too far for this run's times to follow it.
+    pub fn is_ahead_of(&self, now: Now) -> bool {
+        self.newest_ms > now.wall_ms + millis(TOLERANCE) / 2
+    }
+
+    /// Continues as a new run, whose times may overlap this one's. There must be no pending records.
+    pub fn restart(&mut self, run: u64, now: Now) {
+        assert!(self.pending.is_empty(), "records of one run went into another");
+        (self.run, self.checkpoint) = (run, Some(self.state.clone()));
+        (self.from_ms, self.newest_ms) = (now.wall_ms, now.wall_ms);
+        self.liveness
+            .values_mut()
+            .for_each(|it| it.confirmed_ms = it.confirmed_ms.min(now.wall_ms));
+    }
+
+    pub fn record(&mut self, keyspace: u64, entry: Entry, now: Now) {
+        let time_ms = self.stamp(now);
+        self.record_at(time_ms, keyspace, entry, now);
+    }
+
+    fn record_at(&mut self, time_ms: u64, keyspace: u64, entry: Entry, now: Now) {
+        self.is_urgent |= matches!(entry, Entry::Base(_) | Entry::Covered(()));
+        let events = if let Entry::Change(change) = &entry { change.events.len() } else { 0 };
+        let record = Record { time_ms, keyspace, entry: Some(entry) };
+        self.state.apply(&record, self.sequence);
+        self.pending_bytes += record.encoded_len() + (1 + events) * OVERHEAD_BYTES;
+        self.pending_since.get_or_insert(now.mono);
+        self.pending.push(record);
+    }
+
+    /// Records the named keyspaces that the cluster had when a probe began at `probed`.
+    pub fn set_catalogue(&mut self, listed: BTreeMap<u64, Settings>, probed: Mono, now: Now) {
+        let known = self.state.keyspaces.keys().copied();
+        let gone: Vec<u64> =
+            known.filter(|id| *id != DEFAULT && !listed.contains_key(id)).collect();
+        for id in gone {
+            self.liveness.remove(&id);
+            self.record(id, Entry::Removed(()), now);
+        }
+        // A new keyspace can only be treated as not yet existing if it is known to be new.
+        let default = self.state.keyspaces.get(&DEFAULT);
+        let was_covered = default.is_some_and(|default| default.stall.is_none());
+        let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |it| it.probed);
+        for (id, settings) in listed {
+            if self.state.keyspaces.get(&id).map(|known| &known.settings) == Some(&settings) {
+                continue;
+            }
+            self.record(id, Entry::Settings(settings), now);
+            if !self.liveness.contains_key(&id) {
+                let confirmed_ms = self.stamp(now).saturating_sub(1);
+                let new = Liveness { probed: listed_before, confirmed_ms, ..Liveness::default() };
+                self.liveness.insert(id, new);
+                if !was_covered {
+                    let reason = "it has no base yet".to_string();
+                    self.record(id, Entry::Stalled(Stall { since_ms: 0, reason }), now);
+                }
+            }
+        }
+    }
+
+    /// All writes that the keyspace acknowledged before `probed` have been recorded.
+    pub fn confirm(&mut self, id: u64, probed: Mono, now: Now) {
+        let time_ms = self.stamp(now);
+        let Some(liveness) = self.liveness.get_mut(&id) else { return };
+        if now.mono - probed > TOLERANCE {
+            liveness.problem = Some("the backup is behind the cluster".to_string());
+            return;
+        }
+        let had_failed = liveness.failures > 0;
+        *liveness = Liveness { probed, confirmed_ms: time_ms, ..Liveness::default() };
+        let keyspace = &self.state.keyspaces[&id];
+        if keyspace.stall.is_some() {
+            if had_failed {
+                self.messages
+                    .push(format!("keyspace {} is followed again", keyspace.settings.name));
+            }
+            self.record(id, Entry::Covered(()), now);
+        }
+    }
+
+    pub fn fail(&mut self, id: u64, problem: &str) {
+        let Some(liveness) = self.liveness.get_mut(&id) else { return };
+        liveness.failures += 1;
+        (liveness.is_proving, liveness.is_finished) = (false, false);
+        if liveness.problem.replace(problem.to_string()).as_deref() != Some(problem) {
+            let name = &self.state.keyspaces[&id].settings.name;
+            self.messages.push(format!("keyspace {name} cannot be followed: {problem}"));
+        }
+    }
+
+    /// The connection to the cluster is lost.
+    pub fn fail_all(&mut self, problem: &str) {
+        for liveness in self.liveness.values_mut() {
+            liveness.failures += 1;
+            (liveness.is_proving, liveness.is_finished) = (false, false);
+            // The first cause stays, so that retries through other endpoints add no records.
+            if liveness.failures == 1 {
+                liveness.problem = Some(problem.to_string());
+            }
+        }
+    }
+
+    /// Drops the pending records and makes no more, because the cluster no longer has this history.
+    pub fn discard(&mut self) {
+        self.pending.clear();
+        (self.pending_bytes, self.pending_since, self.follows_base) = (0, None, false);
+        self.liveness.clear();
+        for keyspace in self.state.keyspaces.values_mut() {
+            let reason = "the cluster has a new history".to_string();
+            keyspace.stall = Some(Stall { since_ms: self.newest_ms, reason });
+        }
+    }
+
+    /// Ends the coverage of keyspaces whose last confirmation is too old.
+    pub fn expire(&mut self, now: Now) {
+        let is_expired = |it: &Liveness| now.mono - it.probed > TOLERANCE;
+        // When the whole cluster is lost, all keyspaces end together, so that their last states restore as one.
+        let is_cut_off = self.liveness.values().all(|it| it.failures > 0);
+        let all = is_cut_off && self.liveness.values().any(is_expired);
+        self.stall(|liveness| all || is_expired(liveness), now);
+    }
+
+    /// The same for one keyspace.
+    pub fn expire_one(&mut self, id: u64, now: Now) {
+        if self.liveness.get(&id).is_some_and(|it| now.mono - it.probed > TOLERANCE) {
+            self.stall_one(id, now);
+        }
+    }
+
+    pub fn stall(&mut self, is_stalled: impl Fn(&Liveness) -> bool, now: Now) {
+        let stalled = self.liveness.iter().filter(|(_, liveness)| is_stalled(liveness));
+        for id in stalled.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.stall_one(id, now);
+        }
+    }
+
+    pub fn stall_one(&mut self, id: u64, now: Now) {
+        let time_ms = self.stamp(now);
+        let (Some(liveness), Some(keyspace)) =
+            (self.liveness.get(&id), self.state.keyspaces.get(&id))
+        else {
+            return;
+        };
+        let (time_ms, stall) = match (&keyspace.stall, &liveness.problem) {
+            (Some(stall), Some(problem)) if stall.reason != *problem => {
+                (time_ms, Stall { since_ms: stall.since_ms, reason: problem.clone() })
+            }
+            (Some(_), _) => return,
+            (None, problem) => {
+                let reason = problem.as_deref().unwrap_or("it did not answer in time").to_string();
+                let name = &keyspace.settings.name;
+                self.messages.push(format!("keyspace {name} is not covered: {reason}"));
+                let since_ms = liveness.confirmed_ms;
+                ((since_ms + 1).clamp(self.from_ms, time_ms), Stall { since_ms, reason })
+            }
+        };
+        self.record_at(time_ms, id, Entry::Stalled(stall), now);
+    }
+
+    /// Whether there are records to write, or a checkpoint that lets old objects expire.
+    pub fn has_pending(&self) -> bool {
+        !self.pending.is_empty() || self.follows_base
+    }
+
+    pub fn is_any_covered(&self) -> bool {
+        self.state.keyspaces.values().any(|keyspace| keyspace.is_covered())
+    }
+
+    fn covered_ms(&self, until_ms: u64) -> Option<u64> {
+        self.state.is_covered(None).then_some(until_ms)
+    }
+
+    /// Closes the current segment.
+    pub fn cut(&mut self, now: Now) -> Cut {
+        self.expire(now);
+        let until_ms = self.stamp(now);
+        let mut records = std::mem::take(&mut self.pending);
+        records.sort_by_key(|record| record.time_ms);
+        let entries = || records.iter().filter_map(|record| record.entry.as_ref());
+        let has_base = entries().any(|entry| matches!(entry, Entry::Base(_)));
+        let name = Name::Segment(SegmentName {
+            sequence: self.sequence,
+            run: self.run,
+            from_ms: self.from_ms,
+            until_ms,
+            has_checkpoint: self.checkpoint.is_some(),
+            has_transitions: entries().any(Entry::is_transition),
+        });
+        let checkpoint = self.checkpoint.take();
+        self.since_checkpoint = if checkpoint.is_some() { 1 } else { self.since_checkpoint + 1 };
+        if has_base || self.since_checkpoint >= CHECKPOINT_SEGMENTS {
+            self.checkpoint = Some(self.state.clone());
+        }
+        (self.sequence, self.from_ms, self.is_urgent) = (self.sequence + 1, until_ms + 1, false);
+        let with_base = self.state.keyspaces.iter().filter(|(_, it)| it.base.is_some());
+        Cut {
+            object: name.within(&self.history),
+            segment: Segment { format: FORMAT, name: name.file(), checkpoint, records },
+            bytes: std::mem::take(&mut self.pending_bytes),
+            since: self.pending_since.take().unwrap_or(now.mono),
+            revisions: with_base.map(|(id, keyspace)| (*id, keyspace.revision)).collect(),
+            covered_ms: self.covered_ms(until_ms),
+            allows_pruning: std::mem::replace(&mut self.follows_base, has_base),
+        }
+    }
+
+    /// The object that extends the newest segment until now, and the covered time that it adds. There must be no
+    /// pending records, and all segments must have been written.
+    pub fn heartbeat(&mut self, now: Now) -> Option<(String, Heartbeat, Option<u64>)> {
+        if self.since_checkpoint == 0 || !self.is_any_covered() {
+            return None;
+        }
+        // The next segment still begins where the last one ended. Its records are later than this time, except
+        // for a `Stalled` record, which may take back up to `TOLERANCE`.
+        let until_ms = self.stamp(now);
+        let heartbeat = Heartbeat { sequence: self.sequence - 1, until_ms };
+        let object = Name::Heartbeat { run: self.run }.within(&self.history);
+        Some((object, heartbeat, self.covered_ms(until_ms)))
+    }
+}

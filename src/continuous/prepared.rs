@@ -1,0 +1,128 @@
+//! A chosen state, downloaded to scratch files, from which a restore reads synchronously.
+
+use super::format::Change;
+use super::restore::Report;
+use super::store::{Location, ScratchFile};
+use super::{Error, base};
+use crate::backup::{KeyspaceMeta, Replay};
+use crate::btree::Store;
+use crate::io::File;
+use crate::mvcc::Keyspace;
+use crate::node::restore::{RestoreError, RestoreSource};
+use crate::types::load::Version;
+use crate::types::{GroupId, KeyspaceInfo};
+use bytes::Bytes;
+use prost::Message;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Everything that a restore needs. The scratch files are removed when it is dropped.
+pub struct Prepared {
+    pub report: Report,
+    /// The default keyspace first, unless a single keyspace was selected.
+    pub(super) parts: Vec<Part>,
+    pub(super) spool: Spool,
+}
+
+/// One keyspace.
+pub(super) struct Part {
+    pub info: KeyspaceInfo,
+    pub replicas: u64,
+    pub base: Arc<ScratchFile>,
+    /// Where the keyspace is in the base.
+    pub group: GroupId,
+    /// Its changes after the base.
+    pub extents: Vec<Extent>,
+    pub target: KeyspaceMeta,
+}
+
+#[derive(Clone)]
+pub(super) struct Extent {
+    range: Range<u64>,
+    checksum: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Batch {
+    #[prost(message, repeated, tag = "1")]
+    changes: Vec<Change>,
+}
+
+/// A file of changes. Segments interleave the keyspaces, and a restore builds one keyspace after the other.
+pub(super) struct Spool {
+    file: Arc<dyn File>,
+    length: u64,
+    _name: ScratchFile,
+}
+
+impl Spool {
+    pub fn create(location: &Location) -> Result<Spool, Error> {
+        let name = location.scratch_file("changes");
+        Ok(Spool { file: name.create()?, length: 0, _name: name })
+    }
+
+    pub fn append(&mut self, changes: Vec<Change>) -> Result<Extent, Error> {
+        let (bytes, start) = (Batch { changes }.encode_to_vec(), self.length);
+        self.file.write_at(&[&bytes], start)?;
+        self.length += bytes.len() as u64;
+        Ok(Extent { range: start..self.length, checksum: crc32fast::hash(&bytes) })
+    }
+}
+
+fn read_versions(file: &dyn File, extent: &Extent) -> Result<Vec<Version>, RestoreError> {
+    let mut bytes = vec![0; (extent.range.end - extent.range.start) as usize];
+    file.read_exact_at(&mut bytes, extent.range.start)?;
+    let is_intact = crc32fast::hash(&bytes) == extent.checksum;
+    let batch = Batch::decode(Bytes::from(bytes)).ok().filter(|_| is_intact);
+    let damaged = || RestoreError::NoSource(format!("{} is damaged", file.path().display()));
+    let mut versions = Vec::new();
+    for change in batch.ok_or_else(damaged)?.changes {
+        let invalid = || RestoreError::NoSource(format!("revision {} is damaged", change.revision));
+        versions.extend(change.versions().ok_or_else(invalid)?);
+    }
+    Ok(versions)
+}
+
+impl Prepared {
+    fn replay_of(&self, part: &Part) -> Result<Replay, RestoreError> {
+        let file = self.spool.file.clone();
+        let later = part.extents.clone().into_iter().flat_map(move |extent| {
+            let (versions, error) = match read_versions(&*file, &extent) {
+                Ok(versions) => (versions, None),
+                Err(error) => (Vec::new(), Some(Err(error))),
+            };
+            versions.into_iter().map(Ok).chain(error)
+        });
+        Replay::new(base::open(&part.base)?, part.group, Box::new(later), part.target.clone())
+    }
+
+    /// The keyspace of `Selection::keyspace`, for loading into a running cluster.
+    pub fn replay(&self) -> Result<Replay, RestoreError> {
+        self.replay_of(&self.parts[0])
+    }
+
+    /// That keyspace's name, quota and limits, and its replica count (0 for all members).
+    pub fn settings(&self) -> (&KeyspaceInfo, u64) {
+        (&self.parts[0].info, self.parts[0].replicas)
+    }
+
+    fn groups(&self) -> impl Iterator<Item = (GroupId, &Part)> {
+        (GroupId::ROOT.0..).map(GroupId).zip(&self.parts)
+    }
+}
+
+impl RestoreSource for Prepared {
+    fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
+        self.groups().map(|(group, part)| self.replay_of(part)?.import(store, group)).collect()
+    }
+
+    fn listed(&self) -> Result<BTreeMap<GroupId, KeyspaceInfo>, RestoreError> {
+        Ok(self.groups().skip(1).map(|(group, part)| (group, part.info.clone())).collect())
+    }
+
+    fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
+        let placed = self.groups().skip(1).filter(|(_, part)| part.replicas > 0);
+        Ok(placed.map(|(group, part)| (group, part.replicas)).collect())
+    }
+}

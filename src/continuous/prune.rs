@@ -1,0 +1,145 @@
+//! Deletes the objects that only states before the horizon need.
+//!
+//! The horizon is written before anything is deleted, so readers can tell what has expired from what is lost.
+//! The newest state never expires.
+
+use super::format::{Base, Name, State};
+use super::history::{History, histories};
+use super::store::Location;
+use super::{Error, format1};
+use bytes::Bytes;
+
+/// Refused deletes after which a pass gives up.
+const FAILURES_MAX: usize = 8;
+
+/// Segments from number `pinned` on are kept for a base that is still being uploaded.
+pub async fn prune(
+    location: &Location,
+    current: &str,
+    horizon_ms: u64,
+    pinned: u64,
+) -> Result<(), Error> {
+    let mut all = histories(location).await?;
+    let Some(at) = all.iter().position(|history| history.name == current) else { return Ok(()) };
+    let mut history = all.remove(at);
+    history.read_heartbeats(location).await?;
+    let Some(latest) = history.latest(location).await?.filter(State::has_default_base) else {
+        return Ok(());
+    };
+    let stored_horizons = history.horizons.clone();
+    let horizon_ms = stored_horizons.iter().copied().fold(horizon_ms, u64::max);
+    history.horizons.push(horizon_ms);
+    history.arrange();
+    let mut expired = expired_objects(location, &history, horizon_ms, pinned).await?;
+    if !expired.is_empty() && !stored_horizons.contains(&horizon_ms) {
+        let name = |time_ms| Name::Horizon { time_ms }.within(current);
+        location.put(&name(horizon_ms), Bytes::new()).await?;
+        expired.extend(stored_horizons.into_iter().map(name));
+    }
+    // An earlier history may be the only complete state until the current one has all of its keyspaces.
+    if latest.is_covered(None) {
+        let first_segment = history.runs.iter().map(|run| run.segment(0).from_ms).min();
+        let began_ms = first_segment.unwrap_or(0).min(history.began() * 1000 + 999);
+        for mut other in all.into_iter().filter(|other| !other.name.contains('/')) {
+            if other.until_ms() >= horizon_ms {
+                continue;
+            }
+            other.read_heartbeats(location).await?;
+            // A history that was written alongside the current one belongs to another backup process.
+            let is_predecessor = match other.cluster_id() == history.cluster_id() {
+                true => other.began() < history.began(),
+                false => other.began() <= history.began() && other.until_ms() <= began_ms,
+            };
+            if is_predecessor && other.until_ms() < horizon_ms {
+                expired.extend(all_objects(&other));
+            }
+        }
+    }
+    let mut failures = Vec::new();
+    for name in expired {
+        if let Err(why) = location.store.delete(&name).await {
+            failures.push(format!("cannot delete {name}: {why}"));
+            if failures.len() == FAILURES_MAX {
+                break;
+            }
+        }
+    }
+    failures.into_iter().next().map_or(Ok(()), |first| Err(Error::Store(first)))
+}
+
+/// Bases come first: a history without them is ignored, so a pass that is interrupted leaves no damaged one.
+fn all_objects(history: &History) -> Vec<String> {
+    let old = |is_base| history.format1.iter().filter(move |it| it.is_base == is_base);
+    let bases = history.bases.keys().map(|&(keyspace, base)| Name::Base { keyspace, base });
+    let rest = (history.segments().into_iter().map(|(name, _)| Name::Segment(name)))
+        .chain(history.heartbeats.iter().map(|&run| Name::Heartbeat { run }))
+        .chain(history.horizons.iter().map(|&time_ms| Name::Horizon { time_ms }));
+    let files = (old(true).map(|it| it.file.clone()))
+        .chain(bases.chain(rest).map(|name| name.file()))
+        .chain(old(false).map(|it| it.file.clone()));
+    files.map(|file| format!("{}/{file}", history.name)).collect()
+}
+
+async fn expired_objects(
+    location: &Location,
+    history: &History,
+    horizon_ms: u64,
+    pinned: u64,
+) -> Result<Vec<String>, Error> {
+    // The oldest retained state of each run that reaches back to the horizon, and of the first run after it. Any
+    // later run descends from one of these.
+    let mut oldest: Vec<(u64, State)> = Vec::new();
+    let mut retained: Vec<_> =
+        history.runs.iter().filter_map(|run| Some((run, run.start?))).collect();
+    retained.sort_by_key(|(run, start)| run.segment(*start).sequence);
+    let mut replaces_format1 = false;
+    for (position, (run, start)) in retained.into_iter().enumerate() {
+        let name = run.segment(start);
+        if position < 2 || name.from_ms <= horizon_ms || start > 0 {
+            let state = history.replay(location, run, start, |_, _| false).await?;
+            replaces_format1 |= name.from_ms <= horizon_ms && state.has_default_base();
+            oldest.push((name.sequence, state));
+        }
+    }
+    let first_sequence = oldest.iter().map(|(sequence, _)| *sequence).min().unwrap_or(0);
+    let is_base_needed = |keyspace: u64, base: Base| {
+        oldest.iter().any(|(sequence, state)| match state.keyspaces.get(&keyspace) {
+            Some(state) => state.base.is_none_or(|it| match base.chain == it.chain {
+                true => base >= it,
+                false => base.sequence >= it.sequence,
+            }),
+            None => base.sequence >= *sequence,
+        })
+    };
+    let bases = history.bases.keys().filter(|(keyspace, base)| !is_base_needed(*keyspace, *base));
+    let mut names: Vec<Name> =
+        bases.map(|&(keyspace, base)| Name::Base { keyspace, base }).collect();
+
+    let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
+    let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
+    // A base that was being uploaded at the oldest state needs the changes since its upload began.
+    for &(keyspace, base) in history.bases.keys().filter(|(id, base)| is_base_needed(*id, *base)) {
+        let is_recorded = |(_, state): &(u64, State)| {
+            state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))
+        };
+        if !oldest.iter().any(is_recorded) {
+            needed.push(base.sequence..=u64::MAX);
+        }
+    }
+    needed.push(first_sequence.min(pinned)..=u64::MAX);
+    for run in &history.runs {
+        let expired = run.segments.iter().map(|(name, _)| *name).take(run.retained().start);
+        let before = names.len();
+        names.extend(
+            expired
+                .filter(|it| !needed.iter().any(|range| range.contains(&it.sequence)))
+                .map(Name::Segment),
+        );
+        if names.len() - before == run.segments.len() && history.heartbeats.contains(&run.id) {
+            names.push(Name::Heartbeat { run: run.id });
+        }
+    }
+    let files = names.iter().map(Name::file);
+    let old = format1::expired(&history.format1, horizon_ms, replaces_format1);
+    Ok(files.chain(old).map(|file| format!("{}/{file}", history.name)).collect())
+}

@@ -1,0 +1,478 @@
+//! Chooses a history and a state in it, and downloads what that state needs.
+
+use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name};
+use super::history::{History, Run, histories};
+use super::prepared::{Part, Prepared, Spool};
+use super::store::Location;
+use super::timeline::Point;
+use super::{Error, TOLERANCE, base, format_time, format1, millis};
+use crate::backup::KeyspaceMeta;
+use crate::node::restore::RestoreSource as _;
+use crate::types::keyspace::DEFAULT_KEYSPACE;
+use crate::types::{GroupId, KeyspaceInfo, LeaseId, Phase};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Target {
+    #[default]
+    Latest,
+    /// A revision of the selected keyspace, or else of the default keyspace.
+    Revision(i64),
+    /// The last covered millisecond in this range, whose ends are included.
+    Time { from_ms: u64, until_ms: u64 },
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// A history's name. Needed, or else `cluster_id`, if the location has several.
+    pub history: Option<String>,
+    /// In hexadecimal. Selects the newest history of that cluster.
+    pub cluster_id: Option<String>,
+    pub target: Target,
+    /// Restore only this keyspace.
+    pub keyspace: Option<String>,
+    /// Accept keyspaces that are outdated, and leave out those of which nothing is stored.
+    pub allow_incomplete: bool,
+}
+
+/// What a restore yields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    pub history: String,
+    pub time_ms: u64,
+    /// The default keyspace first, unless a single keyspace was selected.
+    pub keyspaces: Vec<KeyspaceReport>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyspaceReport {
+    pub name: String,
+    pub revision: i64,
+    /// Earlier than the report's time if the keyspace was not covered then.
+    pub time_ms: u64,
+    pub base_revision: i64,
+}
+
+/// Downloads a state to the scratch directory. Writes nothing to the location.
+pub async fn prepare(location: &Location, selection: &Selection) -> Result<Prepared, Error> {
+    prepare_in(location, &choose_history(location, selection).await?, selection).await
+}
+
+pub(super) fn nothing_there() -> Error {
+    Error::Refused("there is no backup of a cluster there".to_string())
+}
+
+pub(super) async fn choose_history(
+    location: &Location,
+    selection: &Selection,
+) -> Result<History, Error> {
+    let mut all = histories(location).await?;
+    all.retain(History::has_base);
+    if all.is_empty() {
+        return Err(nothing_there());
+    }
+    let matches = |history: &History| {
+        selection.history.as_ref().is_none_or(|name| *name == history.name)
+            && (selection.cluster_id.as_ref())
+                .is_none_or(|id| u64::from_str_radix(id, 16) == Ok(history.cluster_id()))
+    };
+    let is_chosen = selection.history.is_some() || selection.cluster_id.is_some();
+    let mut message = match all.iter().rposition(matches) {
+        Some(at) if is_chosen || all.len() == 1 => {
+            let mut history = all.swap_remove(at);
+            history.read_heartbeats(location).await?;
+            return Ok(history);
+        }
+        Some(_) => format!("there are {} histories; choose one with --history:", all.len()),
+        None => "there is no backup of such a cluster there; the histories are:".to_string(),
+    };
+    for history in &mut all {
+        // Only the end that is shown depends on it.
+        let _ = history.read_heartbeats(location).await;
+        let (from, until) = (format_time(history.began() * 1000), format_time(history.until_ms()));
+        let _ = write!(
+            message,
+            "\n  {}: cluster {:x}, {from} to {until}",
+            history.name,
+            history.cluster_id()
+        );
+    }
+    Err(Error::Refused(message))
+}
+
+pub(super) async fn prepare_in(
+    location: &Location,
+    history: &History,
+    selection: &Selection,
+) -> Result<Prepared, Error> {
+    let only = selection.keyspace.as_deref();
+    let name = only.unwrap_or(DEFAULT_KEYSPACE);
+    let point = match selection.target {
+        Target::Latest => latest(location, history, only).await?,
+        Target::Revision(revision) => {
+            history.last_moment(location, (name, Some(revision)), only).await?
+        }
+        Target::Time { from_ms, until_ms } => {
+            at_time(location, history, selection, (from_ms, until_ms)).await?
+        }
+    };
+    let mut prepared = match point {
+        Some(point) => download(location, history, selection, point).await?,
+        None => {
+            let is_in_format1 = match format1::choose(&history.format1, selection.target) {
+                Ok(chain) => Some(chain),
+                Err(error) if history.runs.is_empty() => return Err(error),
+                Err(_) => None,
+            };
+            match is_in_format1 {
+                Some(chain) => download_format1(location, history, selection, &chain).await?,
+                None => return Err(not_found(location, history, selection).await?),
+            }
+        }
+    };
+    if selection.history.is_none() && selection.cluster_id.is_some() {
+        let mut others = histories(location).await?;
+        others.retain(|it| it.cluster_id() == history.cluster_id() && it.name != history.name);
+        if others.iter().any(History::has_base) {
+            let warning = "the cluster has older histories too; --history selects one";
+            prepared.report.warnings.push(warning.to_string());
+        }
+    }
+    Ok(prepared)
+}
+
+async fn latest(
+    location: &Location,
+    history: &History,
+    only: Option<&str>,
+) -> Result<Option<Point>, Error> {
+    let Some(run) = history.runs.last() else { return Ok(None) };
+    if let Some(problem) = &run.problem {
+        let time = format_time(run.until_ms);
+        return Err(Error::Damaged(format!("{problem}; --to-time restores states up to {time}")));
+    }
+    let point = history.at_time(location, run, run.until_ms).await?;
+    match only {
+        // The last state of a keyspace that has been deleted.
+        Some(name) if point.state.find(name).is_none() => {
+            history.last_moment(location, (name, None), only).await
+        }
+        _ => Ok(Some(point).filter(|point| point.state.has_default_base())),
+    }
+}
+
+async fn at_time(
+    location: &Location,
+    history: &History,
+    selection: &Selection,
+    (from_ms, until_ms): (u64, u64),
+) -> Result<Option<Point>, Error> {
+    let overlaps = |run: &Run| {
+        run.start.is_some_and(|start| run.segment(start).from_ms <= until_ms)
+            && run.until_ms >= from_ms
+    };
+    let timeline = history.timeline(location, selection.keyspace.as_deref(), overlaps).await?;
+    let spans =
+        timeline.covered.iter().filter(|it| it.from_ms <= until_ms && it.until_ms >= from_ms);
+    if let Some((time_ms, run)) = spans.map(|span| (span.until_ms.min(until_ms), span.run)).max() {
+        return history.at_time(location, &history.runs[run], time_ms).await.map(Some);
+    }
+    // Some keyspaces may be covered. `download` names the others.
+    for run in history.runs.iter().rev().filter(|run| overlaps(run)) {
+        let point = history.at_time(location, run, until_ms.min(run.until_ms)).await?;
+        let has_keyspace =
+            selection.keyspace.as_ref().is_none_or(|it| point.state.find(it).is_some());
+        if has_keyspace && point.state.keyspaces.values().any(KeyspaceState::is_covered) {
+            return Ok(Some(point));
+        }
+    }
+    Ok(None)
+}
+
+/// The covered states just before and after a time.
+async fn nearest(
+    location: &Location,
+    history: &History,
+    only: Option<&str>,
+    time_ms: u64,
+) -> Result<String, Error> {
+    let covered = history.timeline(location, only, |_| true).await?.covered;
+    let before = covered.iter().map(|it| (it.until_ms, it.run)).filter(|it| it.0 <= time_ms).max();
+    let after = covered.iter().map(|it| (it.from_ms, it.run)).filter(|it| it.0 > time_ms).min();
+    let mut states = Vec::new();
+    for (time_ms, run) in before.into_iter().chain(after) {
+        let state = history.at_time(location, &history.runs[run], time_ms).await?.state;
+        let revision =
+            state.find(only.unwrap_or(DEFAULT_KEYSPACE)).map_or(0, |(_, it)| it.revision);
+        states.push(format!("{} (revision {revision})", format_time(time_ms)));
+    }
+    Ok(match states.is_empty() {
+        true => "no time is covered".to_string(),
+        false => format!("nearest covered: {}", states.join(" and ")),
+    })
+}
+
+/// Why the history has no state for the selection.
+async fn not_found(
+    location: &Location,
+    history: &History,
+    selection: &Selection,
+) -> Result<Error, Error> {
+    let only = selection.keyspace.as_deref();
+    let name = only.unwrap_or(DEFAULT_KEYSPACE);
+    let Some(last) = history.last_moment(location, (name, None), only).await? else {
+        let state = history.latest(location).await?.unwrap_or_default();
+        let stored = state.keyspaces.values().filter(|it| it.base.is_some());
+        let names: Vec<&str> = stored.map(|it| &*it.settings.name).collect();
+        return Ok(Error::Refused(match names.is_empty() {
+            true => format!("history {} has no base yet", history.name),
+            false => format!("the backup has no keyspace {name}; it has {}", names.join(", ")),
+        }));
+    };
+    let newest = last.state.find(name).map_or(0, |(_, keyspace)| keyspace.revision);
+    Ok(Error::Refused(match selection.target {
+        Target::Time { from_ms, .. } => {
+            let nearest = nearest(location, history, only, from_ms).await?;
+            let what = only.map(|name| format!(" for keyspace {name}")).unwrap_or_default();
+            format!("{} is not covered by the backup{what}; {nearest}", format_time(from_ms))
+        }
+        Target::Revision(revision) if revision > newest => {
+            format!("revision {revision} is not in the backup: it goes up to {newest} there")
+        }
+        Target::Revision(revision) => format!(
+            "revision {revision} is not in the backup: there is no snapshot from before that, or it was \
+             compacted before it was read; `backup list` shows what there is"
+        ),
+        Target::Latest => format!("history {} has no base yet", history.name),
+    }))
+}
+
+/// The keyspaces that are not current at the point, each with the reason and whether that needs consent.
+fn shortcomings(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
+    let keyspaces = || point.state.keyspaces.values();
+    let only = selection.keyspace.as_deref();
+    let subject = point.state.find(only.unwrap_or(DEFAULT_KEYSPACE)).map(|(_, keyspace)| keyspace);
+    let is_any_covered = keyspaces().any(KeyspaceState::is_covered);
+    let newest_ms =
+        keyspaces().filter_map(|it| Some(it.stall.as_ref()?.since_ms)).max().unwrap_or(0);
+    let mut found = Vec::new();
+    for keyspace in keyspaces().filter(|it| only.is_none_or(|name| it.settings.name == name)) {
+        let (name, Some(stall)) = (&keyspace.settings.name, &keyspace.stall) else { continue };
+        if keyspace.base.is_none() {
+            found.push((format!("keyspace {name} is not in the backup: {}", stall.reason), true));
+            continue;
+        }
+        let needs_consent = match selection.target {
+            // When the whole cluster was lost, all keyspaces end at about the same time.
+            Target::Latest
+                if !is_any_covered && newest_ms - stall.since_ms <= 2 * millis(TOLERANCE) =>
+            {
+                continue;
+            }
+            Target::Revision(_)
+                if subject.is_some_and(|subject| subject.settings.name == *name) =>
+            {
+                continue;
+            }
+            // The revision was read late, so no other keyspace can be matched to its time.
+            Target::Revision(_) => subject.is_some_and(KeyspaceState::is_covered),
+            Target::Latest | Target::Time { .. } => true,
+        };
+        let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
+        let text = format!(
+            "keyspace {name} is only covered until {since} (revision {revision}): {}",
+            stall.reason
+        );
+        found.push((text, needs_consent));
+    }
+    found
+}
+
+async fn download(
+    location: &Location,
+    history: &History,
+    selection: &Selection,
+    point: Point,
+) -> Result<Prepared, Error> {
+    let only = selection.keyspace.as_deref();
+    let shortcomings = shortcomings(&point, selection);
+    let mut chosen: Vec<(u64, &KeyspaceState)> =
+        point.state.keyspaces.iter().map(|(id, it)| (*id, it)).collect();
+    chosen.retain(|(_, it)| it.base.is_some() && only.is_none_or(|name| it.settings.name == name));
+    chosen.sort_by_key(|(id, keyspace)| (*id != DEFAULT, &keyspace.settings.name));
+    let is_possible = chosen.first().is_some_and(|(id, _)| only.is_some() || *id == DEFAULT);
+    if !is_possible || !selection.allow_incomplete && shortcomings.iter().any(|it| it.1) {
+        let mut message = format!("the state of {} is incomplete:", format_time(point.time_ms));
+        message.extend(shortcomings.iter().map(|(text, _)| format!("\n  {text}")));
+        if let Ok(nearest) = nearest(location, history, only, point.time_ms).await {
+            let _ = write!(message, "\n{nearest}");
+        }
+        if is_possible {
+            message.push_str("\n--allow-incomplete restores what there is");
+        }
+        return Err(Error::Refused(message));
+    }
+
+    let warnings = shortcomings.into_iter().map(|(text, _)| text).collect();
+    let mut report = Report { history: history.name.clone(), warnings, ..Report::default() };
+    let (mut parts, mut wanted) = (Vec::new(), BTreeMap::new());
+    for &(id, keyspace) in &chosen {
+        let (name, base) = (&keyspace.settings.name, keyspace.base.expect("filtered above"));
+        let object = Name::Base { keyspace: id, base }.within(&history.name);
+        if !history.bases.contains_key(&(id, base)) {
+            return Err(Error::Damaged(format!(
+                "{object}, the base of keyspace {name}, is missing"
+            )));
+        }
+        let file = location.download_base(&object, base.revision).await?;
+        // A base's record is followed by those of its users and leases; a point may lie between them.
+        let users = match keyspace.users.rows.is_empty() {
+            true => Some(base::open(&file)?.keyspace_meta(GroupId::ROOT)?.users),
+            false => keyspace.users.decode_rows(),
+        };
+        let target = KeyspaceMeta {
+            revision: keyspace.revision,
+            compact_revision: keyspace.anchor.map_or(-1, |anchor| anchor.compact_revision),
+            leases: keyspace.leases.iter().map(|(id, ttl)| (LeaseId(*id), *ttl)).collect(),
+            users: users
+                .ok_or_else(|| Error::damaged(&history.name, format!("the users of {name}")))?,
+        };
+        wanted.insert((id, base.chain), (parts.len(), base.revision));
+        let (info, replicas) = (keyspace.settings.info(), keyspace.settings.replicas);
+        let (group, extents) = (GroupId::ROOT, Vec::new());
+        parts.push(Part { info, replicas, base: Arc::new(file), group, extents, target });
+        report.keyspaces.push(KeyspaceReport {
+            name: name.clone(),
+            revision: keyspace.revision,
+            time_ms: keyspace.stall.as_ref().map_or(point.time_ms, |stall| stall.since_ms),
+            base_revision: base.revision,
+        });
+    }
+    report.time_ms = report.keyspaces.iter().map(|it| it.time_ms).max().unwrap_or(0);
+
+    let mut spool = Spool::create(location)?;
+    let needed: Vec<_> = chosen.iter().filter_map(|(_, it)| it.needed_segments()).collect();
+    let mut unreadable = None;
+    for (name, _) in history.segments() {
+        if !needed.iter().any(|range| range.contains(&name.sequence)) {
+            continue;
+        }
+        // It only matters if it held a revision that no other segment has.
+        let segment = match history.read(location, name).await {
+            Err(error @ Error::Damaged(_)) => {
+                unreadable.get_or_insert(error);
+                continue;
+            }
+            segment => segment?,
+        };
+        let mut batches = BTreeMap::<usize, Vec<Change>>::new();
+        for record in segment.records {
+            // Processes that ran at the same time have recorded the same revisions.
+            if let Some(Entry::Change(change)) = record.entry
+                && let Some((part, reached)) = wanted.get_mut(&(record.keyspace, change.chain))
+                && change.revision == *reached + 1
+                && change.revision <= parts[*part].target.revision
+            {
+                *reached += 1;
+                batches.entry(*part).or_default().push(change);
+            }
+        }
+        for (part, changes) in batches {
+            parts[part].extents.push(spool.append(changes)?);
+        }
+    }
+    for (part, reached) in wanted.into_values() {
+        if reached < parts[part].target.revision {
+            let cause = unreadable.map(|error| format!(": {error}")).unwrap_or_default();
+            let (revision, name) = (reached + 1, &parts[part].info.name);
+            return Err(Error::Damaged(format!(
+                "revision {revision} of keyspace {name} is missing{cause}"
+            )));
+        }
+    }
+    Ok(Prepared { report, parts, spool })
+}
+
+pub(super) async fn download_format1(
+    location: &Location,
+    history: &History,
+    selection: &Selection,
+    chain: &format1::Chain<'_>,
+) -> Result<Prepared, Error> {
+    let file =
+        Arc::new(location.download_base(&chain.base.within(history), chain.base.last).await?);
+    let (snapshot, mut spool) = (base::open(&file)?, Spool::create(location)?);
+    let default = KeyspaceInfo { name: DEFAULT_KEYSPACE.to_string(), ..KeyspaceInfo::default() };
+    let mut listed = snapshot.listed()?;
+    listed.insert(GroupId::ROOT, default);
+    let (only, replicas) = (selection.keyspace.as_deref(), snapshot.replicas()?);
+    listed.retain(|_, it| it.phase != Phase::Loading && only.is_none_or(|name| it.name == name));
+    let mut report = Report { history: history.name.clone(), ..Report::default() };
+    let mut parts = Vec::new();
+    for (group, info) in listed {
+        let (target, mut time_ms) = (snapshot.keyspace_meta(group)?, chain.base.time_ms());
+        let (name, base_revision) = (info.name.clone(), target.revision);
+        let replicas = replicas.get(&group).copied().unwrap_or(0);
+        let mut part =
+            Part { info, replicas, base: file.clone(), group, extents: Vec::new(), target };
+        if group == GroupId::ROOT {
+            for object in &chain.after {
+                let changes = object.changes(location, history).await?;
+                let is_wanted = |change: &&crate::backup::Change| match selection.target {
+                    Target::Latest => true,
+                    Target::Revision(revision) => change.revision <= revision,
+                    Target::Time { until_ms, .. } => change.time_ms <= until_ms,
+                };
+                let wanted: Vec<_> = changes.changes.iter().take_while(is_wanted).collect();
+                let Some(last) = wanted.last() else { break };
+                let new = wanted.iter().filter(|change| change.revision > part.target.revision);
+                let new: Option<Vec<Change>> = new.map(|change| format1::convert(change)).collect();
+                let new =
+                    new.ok_or_else(|| Error::damaged(&object.within(history), "a version"))?;
+                part.extents.push(spool.append(new)?);
+                (part.target.revision, time_ms) =
+                    (part.target.revision.max(last.revision), last.time_ms);
+                part.target.leases.extend(changes.leases.iter().copied());
+                if wanted.len() < changes.changes.len() {
+                    break;
+                }
+                let alive: std::collections::BTreeSet<_> = changes.alive.into_iter().collect();
+                part.target.leases.retain(|id, _| alive.contains(id));
+            }
+        } else if matches!(selection.target, Target::Revision(it) if only.is_some() && it != base_revision)
+        {
+            return Err(Error::Refused(format!(
+                "format 1 has keyspace {name} only as of its snapshots"
+            )));
+        } else {
+            report.warnings.push(format!(
+                "keyspace {name} is as of the snapshot of {} (revision {base_revision}): format 1 has none of \
+                 its later changes",
+                format_time(time_ms)
+            ));
+        }
+        report.time_ms = report.time_ms.max(time_ms);
+        report.keyspaces.push(KeyspaceReport {
+            name,
+            revision: part.target.revision,
+            time_ms,
+            base_revision,
+        });
+        parts.push(part);
+    }
+    if parts.is_empty() {
+        return Err(Error::Refused(format!(
+            "the backup has no keyspace {}",
+            only.unwrap_or_default()
+        )));
+    }
+    report.warnings.push(
+        "this state is in format 1, which lacks keyspaces that were created after the snapshot or placed on \
+         other members, replica counts, and the times at which the backup process was down"
+            .to_string(),
+    );
+    Ok(Prepared { report, parts, spool })
+}

@@ -1,0 +1,578 @@
+//! The backup process: connects, keeps one follower per keyspace, and writes their records to the store.
+
+use super::connection::{Client, Connector};
+use super::follower::{RETRY_INTERVAL, Stop, follow};
+use super::format::{DEFAULT, Settings, State, compress};
+use super::history::{History, histories};
+use super::journal::{Cut, Journal, KeyspaceStatus, Now, Status};
+use super::source::Source;
+use super::store::Location;
+use super::{Error, format1, lock, millis, prune};
+use crate::io::{Clock, Entropy, Mono, biased_select, until};
+use crate::types::keyspace::DEFAULT_KEYSPACE;
+use futures_util::StreamExt as _;
+use futures_util::future::{AbortHandle, abortable};
+use futures_util::stream::FuturesUnordered;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::future::Future;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore};
+
+/// A segment is written when it reaches this size, whatever the lag.
+const SEGMENT_BYTES: usize = 8 << 20;
+/// Followers stop reading while this much waits to be written.
+const BUFFER_BYTES_MAX: usize = 32 << 20;
+const TICK: Duration = Duration::from_millis(50);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
+/// After the stop signal: how long the followers may take to catch up, and then the store to take the rest.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long segments are held back while named keyspaces prove their continuity.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
+/// Attempts at a keyspace or an object before a process that is to end gives up.
+const ATTEMPTS: u32 = 3;
+
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// How long a change may wait before it is written.
+    pub lag: Duration,
+    /// The age at which a keyspace gets a new base.
+    pub snapshot_every: Duration,
+    /// How far back states remain restorable.
+    pub keep: Duration,
+    /// For RPCs that do not read a whole keyspace.
+    pub request_timeout: Duration,
+    /// End as soon as everything that existed at the start is written.
+    pub once: bool,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            lag: Duration::from_secs(5),
+            snapshot_every: Duration::from_secs(24 * 3600),
+            keep: Duration::from_secs(14 * 24 * 3600),
+            request_timeout: Duration::from_secs(5),
+            once: false,
+        }
+    }
+}
+
+/// Receives the log and the metrics of a running backup.
+pub trait Observer: Send + Sync {
+    fn log(&self, message: &str);
+    /// Called after every write to the store, and at least once a second.
+    fn status(&self, _status: &Status) {}
+}
+
+impl Observer for () {
+    fn log(&self, _: &str) {}
+}
+
+pub struct Backup {
+    pub connector: Arc<dyn Connector>,
+    pub clock: Arc<dyn Clock>,
+    pub entropy: Arc<dyn Entropy>,
+    pub observer: Arc<dyn Observer>,
+    pub options: Options,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// Keyspaces whose newest state is not in the backup, each with the reason.
+    pub unfollowed: Vec<(String, String)>,
+}
+
+/// Follows the cluster until `stop` resolves, or with `Options::once` until it has caught up. Then writes what
+/// is pending. Without `once`, failures are logged and retried, and only that last write can fail.
+pub async fn run(
+    location: &Location,
+    backup: Backup,
+    stop: impl Future<Output = ()> + Send,
+) -> Result<Outcome, Error> {
+    let Backup { connector, clock, entropy, observer, options } = backup;
+    let shared = Shared {
+        location: location.clone(),
+        inner: Mutex::new(Inner { is_finishing: options.once, ..Inner::default() }),
+        salt: entropy.u64(),
+        connector,
+        clock,
+        entropy,
+        observer,
+        options,
+        based: Mutex::default(),
+        proofs: Semaphore::new(16),
+        uploads: Semaphore::new(4),
+        finishing: Notify::new(),
+        catalogue_changed: Notify::new(),
+        prune_due: Notify::new(),
+    };
+    let followed = biased_select! {
+        () = shared.finish(stop) => Ok(()),
+        error = shared.keep_connected() => Err(error),
+        error = shared.keep_writing() => Err(error),
+        never = shared.keep_reporting() => match never {},
+        never = shared.keep_pruning(), if !shared.options.once => match never {},
+    };
+    let outcome = shared.close();
+    let written = until(&*shared.clock, shared.clock.now() + FLUSH_TIMEOUT, shared.flush()).await;
+    let written = written.unwrap_or_else(|| {
+        Err(Error::Store(format!("the last changes were not written in {FLUSH_TIMEOUT:?}")))
+    });
+    if shared.options.once && written.is_ok() && followed.is_ok() {
+        shared.prune().await;
+    }
+    shared.report();
+    followed.and(written).map(|()| outcome)
+}
+
+pub(super) struct Shared {
+    pub location: Location,
+    pub clock: Arc<dyn Clock>,
+    pub entropy: Arc<dyn Entropy>,
+    pub options: Options,
+    /// Differs between processes.
+    pub salt: u64,
+    /// The keyspaces of which this process has taken a base.
+    pub based: Mutex<BTreeSet<u64>>,
+    /// Limit how many hashes and snapshots are asked of the cluster at once.
+    pub proofs: Semaphore,
+    pub uploads: Semaphore,
+    pub finishing: Notify,
+    pub catalogue_changed: Notify,
+    prune_due: Notify,
+    connector: Arc<dyn Connector>,
+    observer: Arc<dyn Observer>,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// Absent until a cluster has answered.
+    journal: Option<Journal>,
+    /// Written strictly in order.
+    outbox: VecDeque<Arc<Cut>>,
+    is_finishing: bool,
+    /// Why there is no connection.
+    disconnected: Option<String>,
+    /// Until when pending records may still turn out to be of another history.
+    proving_until: Option<Mono>,
+    written_revisions: BTreeMap<u64, i64>,
+    covered_ms: u64,
+    prune_failures: u64,
+}
+
+impl Inner {
+    fn is_proving(&mut self, now: Now) -> bool {
+        let is_open = |journal: &Journal| journal.liveness.values().any(|it| it.is_proving);
+        let is_open = self.journal.as_ref().is_some_and(is_open);
+        self.proving_until = self.proving_until.filter(|until| is_open && now.mono < *until);
+        self.proving_until.is_some()
+    }
+
+    fn cut_pending(&mut self, now: Now) {
+        if let Some(journal) = self.journal.as_mut().filter(|journal| journal.has_pending()) {
+            self.outbox.push_back(Arc::new(journal.cut(now)));
+        }
+    }
+}
+
+impl Shared {
+    fn with<T>(&self, act: impl FnOnce(&mut Inner, Now) -> T) -> T {
+        let now = Now { mono: self.clock.now(), wall_ms: self.clock.wall_ms() };
+        let mut inner = lock(&self.inner);
+        let result = act(&mut inner, now);
+        let messages = inner.journal.as_mut().map(|it| std::mem::take(&mut it.messages));
+        drop(inner);
+        messages.iter().flatten().for_each(|message| self.log(message));
+        result
+    }
+
+    pub fn journal<T>(&self, act: impl FnOnce(&mut Journal, Now) -> T) -> T {
+        self.with(|inner, now| {
+            act(inner.journal.as_mut().expect("opened with the connection"), now)
+        })
+    }
+
+    pub fn log(&self, message: &str) {
+        self.observer.log(message);
+    }
+
+    pub async fn sleep(&self, duration: Duration) {
+        self.clock.sleep_until(self.clock.now() + duration).await;
+    }
+
+    pub fn is_finishing(&self) -> bool {
+        lock(&self.inner).is_finishing
+    }
+
+    pub async fn wait_for_buffer_space(&self) {
+        let buffered = |inner: &mut Inner, _| {
+            let pending = inner.journal.as_ref().map_or(0, |journal| journal.pending_bytes);
+            pending + inner.outbox.iter().map(|cut| cut.bytes).sum::<usize>()
+        };
+        while self.with(buffered) >= BUFFER_BYTES_MAX {
+            self.sleep(TICK).await;
+        }
+    }
+
+    /// Resolves when the process should write its last segment.
+    async fn finish(&self, stop: impl Future<Output = ()>) {
+        let caught_up = |attempts: u32| async move {
+            let is_done = |inner: &mut Inner, _| {
+                let Some(journal) = &inner.journal else { return false };
+                // Failures of the default keyspace are those of the connection.
+                journal.liveness.get(&DEFAULT).is_some_and(|default| default.is_finished)
+                    && journal.liveness.values().all(|it| it.is_finished || it.failures >= attempts)
+            };
+            while !self.with(is_done) {
+                self.sleep(TICK / 5).await;
+            }
+        };
+        biased_select! {
+            () = stop => {},
+            () = caught_up(ATTEMPTS), if self.options.once => return,
+        }
+        let is_connected = self.with(|inner, _| {
+            inner.is_finishing = true;
+            inner.journal.is_some() && inner.disconnected.is_none()
+        });
+        self.finishing.notify_waiters();
+        if is_connected {
+            until(&*self.clock, self.clock.now() + CATCH_UP_TIMEOUT, caught_up(1)).await;
+        }
+    }
+
+    /// Cuts the last segments.
+    fn close(&self) -> Outcome {
+        self.with(|inner, now| {
+            let Some(journal) = &mut inner.journal else {
+                let why = inner.disconnected.as_deref().unwrap_or("the cluster has not answered");
+                return Outcome {
+                    unfollowed: vec![(DEFAULT_KEYSPACE.to_string(), why.to_string())],
+                };
+            };
+            journal.stall(|liveness| !liveness.is_finished, now);
+            journal.expire(now);
+            let stalled = journal.state.keyspaces.values().filter_map(|keyspace| {
+                Some((keyspace.settings.name.clone(), keyspace.stall.as_ref()?.reason.clone()))
+            });
+            let outcome = Outcome { unfollowed: stalled.collect() };
+            if journal.is_any_covered() && !journal.has_pending() {
+                inner.outbox.push_back(Arc::new(journal.cut(now)));
+            }
+            // The second one is the checkpoint after a new base.
+            inner.cut_pending(now);
+            inner.cut_pending(now);
+            outcome
+        })
+    }
+
+    /// Returns only with `Options::once`, when no endpoint works.
+    async fn keep_connected(&self) -> Error {
+        let (mut attempt, mut failures, mut has_diverged) = (0, 0, false);
+        loop {
+            let (stop, endpoints) = match self.connector.endpoints().await {
+                Ok(all) if all.is_empty() => (Stop::Failed("no endpoint is given".to_string()), 0),
+                Ok(all) => {
+                    let endpoint = &all[attempt % all.len()];
+                    let Err(stop) = self.session(endpoint, &mut has_diverged).await;
+                    match stop {
+                        Stop::Failed(why) => {
+                            (Stop::Failed(format!("{endpoint}: {why}")), all.len())
+                        }
+                        stop => (stop, all.len()),
+                    }
+                }
+                Err(why) => (Stop::Failed(why), 0),
+            };
+            let why = match stop {
+                Stop::Failed(why) => why,
+                Stop::Compacted => unreachable!("followers begin a new chain by themselves"),
+                Stop::Diverged(why) => {
+                    self.log(&format!("the cluster was created anew or restored: {why}"));
+                    self.with(|inner, now| {
+                        // What this connection has recorded so far belongs to the new history.
+                        if inner.proving_until.take().is_none() {
+                            inner.cut_pending(now);
+                        }
+                        inner.journal.iter_mut().for_each(Journal::discard);
+                    });
+                    has_diverged = true;
+                    self.sleep(TICK).await;
+                    continue;
+                }
+            };
+            let is_new = self.with(|inner, now| {
+                if let Some(journal) = &mut inner.journal {
+                    journal.fail_all(&why);
+                }
+                inner.proving_until = None;
+                inner.cut_pending(now);
+                inner.disconnected.replace(why.clone()).as_ref() != Some(&why)
+            });
+            (attempt, failures) = (attempt + 1, failures + 1);
+            if self.options.once && failures > endpoints {
+                return Error::Cluster(why);
+            }
+            if is_new {
+                self.log(&why);
+            }
+            self.sleep(if endpoints > 1 { RETRY_INTERVAL / 2 } else { RETRY_INTERVAL }).await;
+        }
+    }
+
+    /// Follows the cluster through one member.
+    async fn session(&self, endpoint: &str, has_diverged: &mut bool) -> Result<Infallible, Stop> {
+        let client = Client::new(self.connector.clone(), self.clock.clone(), endpoint.to_string());
+        let client = Arc::new(client);
+        let settings = Settings { name: DEFAULT_KEYSPACE.to_string(), ..Settings::default() };
+        let (_, head) =
+            Source::open(&client, self.options.request_timeout, DEFAULT, &settings).await?;
+        let known = self.with(|inner, _| inner.journal.as_ref().map(|journal| journal.cluster_id));
+        if *has_diverged || known != Some(head.cluster_id) {
+            let journal = self.open_journal(head.cluster_id, *has_diverged).await?;
+            self.with(|inner, now| {
+                inner.cut_pending(now);
+                inner.journal = Some(journal);
+            });
+            *has_diverged = false;
+        }
+        let connected = self.with(|inner, now| {
+            inner.disconnected = None;
+            let all = inner.journal.iter_mut().flat_map(|journal| journal.liveness.values_mut());
+            all.for_each(|liveness| liveness.failures = 0);
+            now.mono
+        });
+        let (mut followers, mut handles) =
+            (FuturesUnordered::new(), BTreeMap::<_, AbortHandle>::new());
+        let (mut wanted, mut is_first) = (BTreeSet::from([DEFAULT]), true);
+        loop {
+            handles.retain(|id, handle| {
+                if !wanted.contains(id) {
+                    handle.abort();
+                }
+                wanted.contains(id)
+            });
+            for id in &wanted {
+                handles.entry(*id).or_insert_with(|| {
+                    let (follower, handle) = abortable(follow(self, &client, *id));
+                    followers.push(follower);
+                    handle
+                });
+            }
+            // Named keyspaces start only after the default keyspace has been confirmed.
+            biased_select! {
+                () = self.catalogue_changed.notified() => {},
+                ended = followers.next() => match ended {
+                    Some(Ok(stop)) => return Err(stop),
+                    _ => continue,
+                },
+            }
+            wanted = self.with(|inner, now| {
+                let journal = inner.journal.as_mut().expect("opened above");
+                if journal.liveness[&DEFAULT].probed < connected {
+                    return BTreeSet::from([DEFAULT]);
+                }
+                if std::mem::take(&mut is_first) {
+                    for (_, liveness) in journal.liveness.range_mut(DEFAULT + 1..) {
+                        liveness.is_proving = true;
+                    }
+                    inner.proving_until = Some(now.mono + PROOF_TIMEOUT);
+                }
+                journal.liveness.keys().copied().collect()
+            });
+        }
+    }
+
+    /// Continues the cluster's newest history, or begins a new one.
+    async fn open_journal(&self, cluster_id: u64, has_diverged: bool) -> Result<Journal, Error> {
+        let mut all = histories(&self.location).await?;
+        all.retain(|history| history.cluster_id() == cluster_id && !history.name.contains('/'));
+        let began = all.last().map_or(0, History::began);
+        let mut stored = None;
+        if let Some(mut history) = all.pop().filter(|_| !has_diverged) {
+            match self.stored_state(&mut history).await {
+                Ok(state) => stored = Some((history, state)),
+                Err(Error::Damaged(why)) => self.log(&format!("warning: cannot continue: {why}")),
+                Err(error) => return Err(error),
+            }
+        }
+        let run = self.entropy.u64();
+        Ok(self.with(|inner, now| {
+            let Some((history, state)) = stored else {
+                // This process's previous history may not have reached the store yet.
+                let previous = inner.journal.as_ref().map(|journal| journal.history.clone());
+                let previous = History { name: previous.unwrap_or_default(), ..History::default() };
+                let began = began.max(previous.began());
+                let name = format!("{cluster_id:x}-{:x}", (now.wall_ms / 1000).max(began + 1));
+                let mut journal =
+                    Journal::new((name, cluster_id), Default::default(), (run, 1), now);
+                journal.messages.push(format!("beginning history {}", journal.history));
+                return journal;
+            };
+            let sequence = history.segments().last().map_or(0, |(name, _)| name.sequence) + 1;
+            let until_ms = history.runs.last().map_or(history.until_ms(), |run| run.until_ms);
+            Journal::new((history.name, cluster_id), (state, until_ms), (run, sequence), now)
+        }))
+    }
+
+    async fn stored_state(&self, history: &mut History) -> Result<State, Error> {
+        history.read_heartbeats(&self.location).await?;
+        let Some(mut state) = history.latest(&self.location).await? else {
+            return format1::state_to_continue(&self.location, history).await;
+        };
+        let sequences: BTreeSet<u64> = history.segments().iter().map(|it| it.0.sequence).collect();
+        for (id, keyspace) in &mut state.keyspaces {
+            let has_base = keyspace.base.is_none_or(|it| history.bases.contains_key(&(*id, it)));
+            let mut needed = keyspace.needed_segments().into_iter().flatten();
+            if !has_base || !needed.all(|sequence| sequences.contains(&sequence)) {
+                self.log(&format!(
+                    "warning: objects of keyspace {} are missing",
+                    keyspace.settings.name
+                ));
+                // Without an anchor the chain is not continued.
+                keyspace.anchor = None;
+            }
+        }
+        Ok(state)
+    }
+
+    /// Returns only with `Options::once`, when the store keeps failing.
+    async fn keep_writing(&self) -> Error {
+        let (mut written, mut failures) = (self.clock.now(), 0);
+        loop {
+            self.sleep(TICK).await;
+            let heartbeat = self.with(|inner, now| {
+                if !inner.outbox.is_empty() || inner.is_proving(now) {
+                    return None;
+                }
+                let journal = inner.journal.as_mut()?;
+                journal.expire(now);
+                let (waited, is_ahead) = (now.mono - written, journal.is_ahead_of(now));
+                let is_due = journal.pending_bytes >= SEGMENT_BYTES
+                    || is_ahead
+                    || !inner.is_finishing && (journal.is_urgent || waited >= self.options.lag);
+                if is_due && journal.has_pending() {
+                    inner.outbox.push_back(Arc::new(journal.cut(now)));
+                } else if !is_ahead && is_due && waited >= self.options.lag.max(STATUS_INTERVAL) {
+                    return journal.heartbeat(now);
+                }
+                if is_ahead {
+                    journal.restart(self.entropy.u64(), now);
+                }
+                None
+            });
+            let began = self.clock.now();
+            let result = match heartbeat {
+                Some((object, heartbeat, covered_ms)) => {
+                    // A lost heartbeat only delays coverage: the next segment includes its time.
+                    written = began;
+                    let result = self.location.put(&object, compress(&heartbeat)).await;
+                    result.map(|()| {
+                        self.with(|inner, _| {
+                            inner.covered_ms = covered_ms.unwrap_or(inner.covered_ms)
+                        })
+                    })
+                }
+                None if lock(&self.inner).outbox.is_empty() => continue,
+                None => {
+                    written = began;
+                    self.write_outbox().await
+                }
+            };
+            failures = if result.is_ok() { 0 } else { failures + 1 };
+            if let Err(error) = result {
+                if self.options.once && failures >= ATTEMPTS {
+                    return error;
+                }
+                self.log(&error.to_string());
+                self.sleep(RETRY_INTERVAL * failures.min(10)).await;
+            }
+        }
+    }
+
+    async fn write_outbox(&self) -> Result<(), Error> {
+        while let Some(cut) = self.with(|inner, _| inner.outbox.front().cloned()) {
+            self.location.put(&cut.object, compress(&cut.segment)).await?;
+            self.with(|inner, _| {
+                inner.outbox.pop_front();
+                inner.written_revisions.clone_from(&cut.revisions);
+                inner.covered_ms = cut.covered_ms.unwrap_or(inner.covered_ms);
+            });
+            if cut.allows_pruning {
+                self.prune_due.notify_one();
+            }
+            self.report();
+        }
+        Ok(())
+    }
+
+    async fn flush(&self) -> Result<(), Error> {
+        for _ in 1..ATTEMPTS {
+            if self.write_outbox().await.is_ok() {
+                return Ok(());
+            }
+            self.sleep(RETRY_INTERVAL).await;
+        }
+        self.write_outbox().await
+    }
+
+    async fn keep_pruning(&self) -> Infallible {
+        loop {
+            let interval = self.options.keep.clamp(STATUS_INTERVAL * 5, PRUNE_INTERVAL);
+            until(&*self.clock, self.clock.now() + interval, self.prune_due.notified()).await;
+            let began = self.clock.now();
+            self.prune().await;
+            // Each pass lists the whole location.
+            self.sleep(STATUS_INTERVAL + (self.clock.now() - began) * 10).await;
+        }
+    }
+
+    async fn prune(&self) {
+        let current = self.with(|inner, _| {
+            let journal = inner.journal.as_ref()?;
+            let pinned = journal.liveness.values().filter_map(|it| it.uploading_from).min();
+            Some((journal.history.clone(), pinned.unwrap_or(u64::MAX)))
+        });
+        let Some((history, pinned)) = current else { return };
+        // The newest segment may begin a millisecond in the future.
+        let horizon_ms = (self.clock.wall_ms() + 2).saturating_sub(millis(self.options.keep));
+        if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
+            self.with(|inner, _| inner.prune_failures += 1);
+            self.log(&format!("warning: expired objects were not pruned: {error}"));
+        }
+    }
+
+    async fn keep_reporting(&self) -> Infallible {
+        loop {
+            self.sleep(STATUS_INTERVAL).await;
+            self.report();
+        }
+    }
+
+    fn report(&self) {
+        let status = self.with(|inner, now| {
+            let (covered_ms, prune_failures) = (inner.covered_ms, inner.prune_failures);
+            let mut status = Status { covered_ms, prune_failures, ..Status::default() };
+            let Some(journal) = &mut inner.journal else { return status };
+            journal.expire(now);
+            let oldest = inner.outbox.front().map(|cut| cut.since).or(journal.pending_since);
+            status.lag = oldest.map_or(Duration::ZERO, |since| now.mono - since);
+            status.alive_ms =
+                journal.liveness.values().map(|it| it.confirmed_ms).max().unwrap_or(0);
+            for (id, keyspace) in &journal.state.keyspaces {
+                status.keyspaces.push(KeyspaceStatus {
+                    name: keyspace.settings.name.clone(),
+                    revision: inner.written_revisions.get(id).copied().unwrap_or(0),
+                    problem: keyspace.stall.as_ref().map(|stall| stall.reason.clone()),
+                });
+            }
+            status
+        });
+        self.observer.status(&status);
+    }
+}

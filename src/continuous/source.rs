@@ -1,0 +1,478 @@
+//! The RPCs that read one keyspace, for each kind of server.
+
+use super::base::SnapshotFile;
+use super::connection::{Client, Connection};
+use super::format::{DEFAULT, Settings, Users};
+use super::state::{is_delete, witness};
+use super::store::ScratchFile;
+use crate::api::proto::etcdserverpb as etcd;
+use crate::api::proto::etcdserverpb::auth_client::AuthClient;
+use crate::api::proto::etcdserverpb::kv_client::KvClient;
+use crate::api::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::api::proto::etcdserverpb::watch_client::WatchClient;
+use crate::api::proto::mvccpb::{Event, KeyValue};
+use crate::api::proto::quorate as pb;
+use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use crate::io::yield_now;
+use crate::types::ApiError;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::{Code, Status, Streaming};
+
+/// Timeout of calls for which the server reads the whole keyspace before it answers.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+const LEASE_CALLS_MAX: usize = 16;
+const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
+
+/// Calls a unary or server-streaming RPC through `Client::call`.
+macro_rules! rpc {
+    ($client:expr, $timeout:expr, $Service:ident . $method:ident($request:expr)) => {{
+        let request = $request;
+        $client.call($timeout, move |connection| {
+            let request = Clone::clone(&request);
+            async move { Ok($Service::new(connection).$method(request).await?.into_inner()) }
+        })
+    }};
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// `Keyspaces.Probe` and `Keyspaces.Follow`.
+    Native,
+    /// etcd's API: for etcd, and for Quorate servers without those RPCs.
+    Etcd,
+    /// A suspended keyspace on such a Quorate server. It can be exported, but not read, and it cannot change.
+    Frozen,
+}
+
+pub struct Source {
+    pub protocol: Protocol,
+    /// In the default keyspace.
+    admin: Arc<Client>,
+    /// Where etcd's API is called.
+    pub client: Arc<Client>,
+    pub timeout: Duration,
+    id: u64,
+    name: String,
+}
+
+/// What the caller of `Source::probe` knows already.
+#[derive(Clone, Debug, Default)]
+pub struct Known {
+    /// Whether to read leases and users as well.
+    pub details: bool,
+    /// Nonzero to accept an answer without a read barrier if nothing was applied after this index.
+    pub applied_index: u64,
+    pub compact_revision: i64,
+    pub users_version: u64,
+    pub leases_digest: u64,
+    pub leases: Arc<BTreeMap<i64, i64>>,
+}
+
+#[derive(Debug, Default)]
+pub struct Probe {
+    pub cluster_id: u64,
+    /// At least the newest revision acknowledged before the probe began; 0 if nothing has changed.
+    pub revision: i64,
+    pub applied_index: u64,
+    /// Whether the compact revision differs from the known one.
+    pub is_compacted: bool,
+    pub members: Vec<u64>,
+    /// Whether leases and users were compared with the known ones.
+    pub has_details: bool,
+    /// Present if they may differ from the known ones.
+    pub users: Option<Users>,
+    pub leases: Option<(u64, BTreeMap<i64, i64>)>,
+}
+
+pub fn is_compacted(status: &Status) -> bool {
+    status.message().contains("has been compacted")
+}
+
+/// Whether the server has no keyspaces, or the connection is confined to a named one.
+fn lacks_keyspaces(status: &Status) -> bool {
+    status.code() == Code::Unimplemented
+        || status.message() == Status::from(ApiError::OnlyInDefaultKeyspace).message()
+}
+
+impl Source {
+    /// Finds out which protocol the keyspace's server speaks.
+    pub async fn open(
+        admin: &Arc<Client>,
+        timeout: Duration,
+        id: u64,
+        settings: &Settings,
+    ) -> Result<(Source, Probe), Status> {
+        let (admin, client, name) = (admin.clone(), admin.clone(), settings.name.clone());
+        let mut source = Source { protocol: Protocol::Native, admin, client, timeout, id, name };
+        match source.probe(&Known::default()).await {
+            Err(status) if lacks_keyspaces(&status) => source.protocol = Protocol::Etcd,
+            probe => return Ok((source, probe?)),
+        }
+        if settings.phase != pb::KeyspacePhase::Serving as i32 {
+            source.protocol = Protocol::Frozen;
+        } else if id != DEFAULT {
+            source.client = Arc::new(source.admin.within(&source.name));
+        }
+        let probe = source.probe(&Known::default()).await?;
+        Ok((source, probe))
+    }
+
+    /// The named keyspaces, except for those that are still being loaded. `None` if the server has no such thing.
+    pub async fn catalogue(&self) -> Result<Option<BTreeMap<u64, Settings>>, Status> {
+        let request = pb::KeyspaceListRequest::default();
+        let listed = match rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await {
+            Err(status) if lacks_keyspaces(&status) => return Ok(None),
+            listed => listed?.keyspaces,
+        };
+        let whole = listed.iter().filter(|it| it.phase() != pb::KeyspacePhase::Loading);
+        Ok(Some(whole.map(|it| (it.cluster_id, Settings::of(it))).collect()))
+    }
+
+    fn request(&self) -> pb::KeyspaceProbeRequest {
+        pb::KeyspaceProbeRequest {
+            name: self.name.clone(),
+            cluster_id: self.id,
+            ..Default::default()
+        }
+    }
+
+    pub async fn probe(&self, known: &Known) -> Result<Probe, Status> {
+        let probe = match self.protocol {
+            Protocol::Native => self.probe_native(known).await?,
+            Protocol::Etcd => self.probe_etcd(known).await?,
+            Protocol::Frozen => self.probe_frozen().await?,
+        };
+        if self.id != DEFAULT && probe.cluster_id != self.id {
+            return Err(ApiError::KeyspaceNotFound.into());
+        }
+        Ok(probe)
+    }
+
+    async fn probe_native(&self, known: &Known) -> Result<Probe, Status> {
+        let request = pb::KeyspaceProbeRequest {
+            unless_applied: known.applied_index,
+            details: known.details,
+            users_version: known.users_version,
+            leases_digest: known.leases_digest,
+            ..self.request()
+        };
+        let answer = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
+        let (cluster_id, applied_index) = (answer.cluster_id, known.applied_index);
+        if answer.unchanged {
+            return Ok(Probe { cluster_id, applied_index, ..Probe::default() });
+        }
+        let leases = answer.leases.iter().map(|lease| (lease.id, lease.ttl));
+        Ok(Probe {
+            cluster_id,
+            revision: answer.revision,
+            applied_index: answer.applied_index,
+            is_compacted: answer.compact_revision != known.compact_revision,
+            leases: (known.details && answer.leases_digest != known.leases_digest)
+                .then(|| (answer.leases_digest, leases.collect())),
+            members: answer.members,
+            has_details: known.details,
+            users: (!answer.users.is_empty())
+                .then_some(Users { version: answer.users_version, rows: answer.users }),
+        })
+    }
+
+    async fn range(&self, key: Bytes, revision: i64) -> Result<etcd::RangeResponse, Status> {
+        let request = etcd::RangeRequest { key, revision, ..Default::default() };
+        rpc!(self.client, self.timeout, KvClient.range(request)).await
+    }
+
+    async fn probe_etcd(&self, known: &Known) -> Result<Probe, Status> {
+        let mut probe = Probe::default();
+        if known.details {
+            // This read is also the barrier for the list of leases, which a member answers by itself.
+            match self.range(ALL_KEYS, known.compact_revision.max(1)).await {
+                Err(status) if is_compacted(&status) => probe.is_compacted = true,
+                answer => drop(answer?),
+            }
+            let request = etcd::LeaseLeasesRequest {};
+            let listed = rpc!(self.client, self.timeout, LeaseClient.lease_leases(request)).await?;
+            let (mut leases, mut new) = (BTreeMap::new(), Vec::new());
+            for etcd::LeaseStatus { id } in listed.leases {
+                match known.leases.get(&id) {
+                    Some(ttl) => drop(leases.insert(id, *ttl)),
+                    None => new.push(id),
+                }
+            }
+            leases.extend(self.lease_ttls(new).await?);
+            probe.leases = Some((0, leases));
+        }
+        let header = self.range(ALL_KEYS, 0).await?.header.unwrap_or_default();
+        Ok(Probe { cluster_id: header.cluster_id, revision: header.revision, ..probe })
+    }
+
+    async fn probe_frozen(&self) -> Result<Probe, Status> {
+        let request = pb::KeyspaceListRequest { name: self.name.clone() };
+        let listed = rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await?;
+        match listed.keyspaces.first() {
+            Some(it) if it.phase() == pb::KeyspacePhase::Serving => Err(Status::aborted("resumed")),
+            Some(it) if it.revision > 0 => {
+                Ok(Probe { cluster_id: it.cluster_id, revision: it.revision, ..Probe::default() })
+            }
+            _ => Err(ApiError::KeyspaceElsewhere.into()),
+        }
+    }
+
+    /// The granted TTLs of those leases that still exist.
+    pub async fn lease_ttls(&self, ids: Vec<i64>) -> Result<BTreeMap<i64, i64>, Status> {
+        if self.protocol == Protocol::Native {
+            let request = pb::KeyspaceProbeRequest { lease_ids: ids, ..self.request() };
+            let answer = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
+            return Ok(answer.leases.iter().map(|lease| (lease.id, lease.ttl)).collect());
+        }
+        let calls = stream::iter(ids).map(|id| {
+            let request = etcd::LeaseTimeToLiveRequest { id, keys: false };
+            rpc!(self.client, self.timeout, LeaseClient.lease_time_to_live(request))
+        });
+        let answers: Vec<_> = calls.buffered(LEASE_CALLS_MAX).try_collect().await?;
+        let alive = answers.iter().filter(|answer| answer.granted_ttl > 0);
+        Ok(alive.map(|answer| (answer.id, answer.granted_ttl)).collect())
+    }
+
+    /// HashKV at a revision, and the compact revision that it depends on. `None` if the server cannot compute it.
+    pub async fn hash(&self, revision: i64) -> Result<Option<(u32, i64)>, Status> {
+        // The compact revision itself can only be hashed as "the newest".
+        for asked in [revision, 0] {
+            let answer = match self.protocol {
+                Protocol::Native => {
+                    let request =
+                        pb::KeyspaceProbeRequest { hash_revision: Some(asked), ..self.request() };
+                    let answer =
+                        rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.probe(request)).await;
+                    answer.map(|it| (it.hash, it.compact_revision, it.revision))
+                }
+                Protocol::Etcd => {
+                    let request = etcd::HashKvRequest { revision: asked };
+                    let answer =
+                        rpc!(self.client, SCAN_TIMEOUT, MaintenanceClient.hash_kv(request)).await;
+                    answer.map(|it| {
+                        (it.hash, it.compact_revision, it.header.unwrap_or_default().revision)
+                    })
+                }
+                Protocol::Frozen => break,
+            };
+            match answer {
+                Ok((hash, compact_revision, newest)) => {
+                    return Ok(
+                        (asked != 0 || newest == revision).then_some((hash, compact_revision))
+                    );
+                }
+                Err(status) if is_compacted(&status) => {}
+                Err(status)
+                    if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
+                {
+                    break;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the keyspace shows that the put `expected` (see `state::witness`) never happened in it.
+    pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {
+        if self.protocol != Protocol::Etcd && self.id != DEFAULT {
+            return Ok(false);
+        }
+        match self.range(expected.key.clone(), expected.mod_revision).await {
+            Err(status) if is_compacted(&status) => {}
+            answer => return Ok(answer?.kvs.first().map(witness).as_ref() != Some(expected)),
+        }
+        let current = self.range(expected.key.clone(), 0).await?.kvs;
+        Ok(current.first().is_some_and(|kv| {
+            let existed = kv.create_revision <= expected.mod_revision;
+            existed && kv.create_revision != expected.create_revision
+                || kv.mod_revision <= expected.mod_revision && witness(kv) != *expected
+        }))
+    }
+
+    /// Downloads a snapshot whose default keyspace is this keyspace.
+    pub async fn snapshot(&self, scratch: &ScratchFile) -> Result<(), Status> {
+        let request = pb::KeyspaceExportRequest { name: self.name.clone() };
+        let mut chunks = match rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.export(request)).await
+        {
+            Err(status)
+                if self.id == DEFAULT
+                    && (lacks_keyspaces(&status) || status.code() == Code::NotFound) =>
+            {
+                let request = etcd::SnapshotRequest {};
+                rpc!(self.admin, SCAN_TIMEOUT, MaintenanceClient.snapshot(request)).await?
+            }
+            chunks => chunks?,
+        };
+        let local = |error: super::Error| Status::internal(error.to_string());
+        let mut file = SnapshotFile::create(scratch).map_err(local)?;
+        while let Some(chunk) = self.admin.within_time(SCAN_TIMEOUT, chunks.message()).await? {
+            file.append(&chunk.blob).map_err(local)?;
+            yield_now().await;
+        }
+        match file.has_right_checksum() {
+            true => Ok(()),
+            false => Err(Status::data_loss("the snapshot does not match its checksum")),
+        }
+    }
+
+    /// Opens a stream of all revisions from `start_revision` on.
+    pub async fn watch(&self, start_revision: i64) -> Result<Watch, Status> {
+        if self.protocol == Protocol::Frozen {
+            return Ok(Watch { stream: None, partial: Vec::new(), compacted: false });
+        }
+        let open = |connection: Connection| async move {
+            let mut stream = if self.protocol == Protocol::Native {
+                let (name, cluster_id) = (self.name.clone(), self.id);
+                let request = pb::KeyspaceFollowRequest { name, cluster_id, start_revision };
+                KeyspacesClient::new(connection.clone()).follow(request).await?.into_inner()
+            } else {
+                let create = etcd::WatchCreateRequest {
+                    key: ALL_KEYS,
+                    range_end: ALL_KEYS,
+                    start_revision,
+                    fragment: true,
+                    ..Default::default()
+                };
+                let request_union = Some(etcd::watch_request::RequestUnion::CreateRequest(create));
+                let requests = stream::iter([etcd::WatchRequest { request_union }]);
+                let mut client = WatchClient::new(connection.clone());
+                client.watch(requests.chain(stream::pending())).await?.into_inner()
+            };
+            let created = stream.message().await?.ok_or_else(ended)?;
+            if created.canceled && created.compact_revision == 0 {
+                return Err(Status::unavailable(created.cancel_reason));
+            }
+            let compacted = created.canceled;
+            Ok(Watch { stream: Some((stream, connection)), partial: Vec::new(), compacted })
+        };
+        self.client.call(self.timeout, open).await
+    }
+}
+
+fn ended() -> Status {
+    Status::unavailable("the watch has ended")
+}
+
+pub struct Watch {
+    /// With its connection, which must outlive a renewal of the token.
+    stream: Option<(Streaming<etcd::WatchResponse>, Connection)>,
+    /// Events of a revision that may continue in the next fragment.
+    partial: Vec<Event>,
+    compacted: bool,
+}
+
+impl Watch {
+    /// The next whole revisions, or `None` if they have been compacted. Safe to cancel.
+    pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
+        let Some((stream, _)) = &mut self.stream else { return std::future::pending().await };
+        let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
+        while revisions.is_empty() {
+            if self.compacted {
+                return Ok(None);
+            }
+            let message = stream.message().await?.ok_or_else(ended)?;
+            if message.canceled && message.compact_revision == 0 {
+                return Err(Status::unavailable(message.cancel_reason));
+            }
+            self.compacted = message.canceled;
+            let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            if let Some(first) = self.partial.first() {
+                revisions.push((revision_of(first), std::mem::take(&mut self.partial)));
+            }
+            for event in message.events {
+                let (revision, event) = (revision_of(&event), canonical(event));
+                match revisions.last_mut() {
+                    Some((last, events)) if *last == revision => events.push(event),
+                    _ => revisions.push((revision, vec![event])),
+                }
+            }
+            if message.fragment {
+                self.partial = revisions.pop().map(|(_, events)| events).unwrap_or_default();
+            }
+        }
+        Ok(Some(revisions))
+    }
+}
+
+/// The event without the fields in which servers differ, so that its digest is the same from all of them.
+fn canonical(event: Event) -> Event {
+    let is_delete = is_delete(&event);
+    let kv = event.kv.map(|kv| match is_delete {
+        true => KeyValue { key: kv.key, mod_revision: kv.mod_revision, ..KeyValue::default() },
+        false => kv,
+    });
+    Event { r#type: event.r#type, kv, prev_kv: None }
+}
+
+/// Detects changes of users and roles through etcd's API, which has no watch for them.
+///
+/// etcd passes every auth RPC through its Raft log, even those that only read. They are therefore only called
+/// when the log has grown by more than this poller's own entries.
+pub struct UsersPoller {
+    /// The Raft index at which `version` is known to hold.
+    index: Option<u64>,
+    pub version: u64,
+    /// For etcd 3.4, which does not show password changes: differs between processes, so each takes a base.
+    salt: u64,
+}
+
+impl UsersPoller {
+    pub fn new(salt: u64) -> UsersPoller {
+        UsersPoller { index: None, version: 0, salt }
+    }
+
+    /// Updates `version`. Returns how many Raft entries that may have cost.
+    pub async fn poll(&mut self, source: &Source) -> Result<u64, Status> {
+        let (client, timeout) = (&source.client, source.timeout);
+        let raft_index = || rpc!(client, timeout, MaintenanceClient.status(etcd::StatusRequest {}));
+        let before = raft_index().await?.raft_index;
+        if self.index == Some(before) {
+            return Ok(0);
+        }
+        let entries;
+        (self.version, entries) =
+            match rpc!(client, timeout, AuthClient.auth_status(etcd::AuthStatusRequest {})).await {
+                Err(status) if status.code() == Code::Unimplemented => self.digest(source).await?,
+                status => status.map(|it| (it.auth_revision << 1 | u64::from(it.enabled), 1))?,
+            };
+        let after = raft_index().await?.raft_index;
+        self.index = (after == before || after == before + entries).then_some(after);
+        Ok(entries)
+    }
+
+    /// For etcd 3.4, which has no AuthStatus: a checksum of all that it shows, and the number of Raft entries used.
+    async fn digest(&self, source: &Source) -> Result<(u64, u64), Status> {
+        use prost::Message as _;
+        let (client, timeout) = (&source.client, source.timeout);
+        let users =
+            rpc!(client, timeout, AuthClient.user_list(etcd::AuthUserListRequest {})).await?;
+        let roles =
+            rpc!(client, timeout, AuthClient.role_list(etcd::AuthRoleListRequest {})).await?;
+        let mut shown = format!("{:?} {:?}", users.users, roles.roles).into_bytes();
+        for name in users.users.iter().cloned() {
+            let user =
+                rpc!(client, timeout, AuthClient.user_get(etcd::AuthUserGetRequest { name }));
+            shown.extend(etcd::AuthUserGetResponse { header: None, ..user.await? }.encode_to_vec());
+        }
+        for role in roles.roles.iter().cloned() {
+            let role =
+                rpc!(client, timeout, AuthClient.role_get(etcd::AuthRoleGetRequest { role }));
+            shown.extend(etcd::AuthRoleGetResponse { header: None, ..role.await? }.encode_to_vec());
+        }
+        if !users.users.is_empty() {
+            // A request without a user name is refused either way, and the refusal says whether auth is enabled.
+            let request = etcd::AuthenticateRequest::default();
+            let refusal = rpc!(client, timeout, AuthClient.authenticate(request)).await.err();
+            shown.push(u8::from(refusal.is_some_and(|it| it.message().contains("not enabled"))));
+            shown.extend(self.salt.to_be_bytes());
+        }
+        let entries = 2 + users.users.len() + roles.roles.len();
+        Ok((1 << 63 | u64::from(crc32fast::hash(&shown)), entries as u64))
+    }
+}

@@ -1,0 +1,193 @@
+//! What records do to the state. The backup process and all readers share this one definition.
+
+use super::format::{Change, DEFAULT, Entry, KeyspaceState, Record, Settings, State, Users};
+use crate::api::proto::mvccpb::event::EventType;
+use crate::api::proto::mvccpb::{Event, KeyValue};
+use crate::api::proto::quorate::{self as pb, KeyspacePhase, KeyspaceRow};
+use crate::auth::AuthState;
+use crate::types::keyspace::Limits;
+use crate::types::load::Version;
+use crate::types::{KeyspaceInfo, LeaseId, Phase, Revision};
+use bytes::Bytes;
+use prost::Message as _;
+use ring::digest::{Context, SHA256};
+use std::ops::RangeInclusive;
+
+impl State {
+    /// Applies a record of segment `sequence`.
+    pub fn apply(&mut self, record: &Record, sequence: u64) {
+        let Some(entry) = &record.entry else { return };
+        match entry {
+            Entry::Settings(settings) => {
+                self.keyspaces.entry(record.keyspace).or_default().settings = settings.clone();
+            }
+            Entry::Removed(()) => drop(self.keyspaces.remove(&record.keyspace)),
+            Entry::Members(members) => self.members.clone_from(&members.fingerprints),
+            _ => {
+                if let Some(keyspace) = self.keyspaces.get_mut(&record.keyspace) {
+                    keyspace.apply(entry, sequence);
+                }
+            }
+        }
+    }
+
+    pub fn find(&self, name: &str) -> Option<(u64, &KeyspaceState)> {
+        let found = self.keyspaces.iter().find(|(_, keyspace)| keyspace.settings.name == name);
+        found.map(|(id, keyspace)| (*id, keyspace))
+    }
+
+    pub fn has_default_base(&self) -> bool {
+        self.keyspaces.get(&DEFAULT).is_some_and(|keyspace| keyspace.base.is_some())
+    }
+
+    /// Whether this moment can be restored: for the named keyspace, or else for the whole cluster.
+    pub fn is_covered(&self, only: Option<&str>) -> bool {
+        match only {
+            Some(name) => self.find(name).is_some_and(|(_, keyspace)| keyspace.is_covered()),
+            None => self.has_default_base() && self.keyspaces.values().all(|it| it.stall.is_none()),
+        }
+    }
+}
+
+impl KeyspaceState {
+    fn apply(&mut self, entry: &Entry, sequence: u64) {
+        match entry {
+            // Changes of a new chain are recorded before its first base, and take effect with it.
+            Entry::Change(change) if self.chain() == Some(change.chain) => {
+                self.revision = change.revision;
+                self.digest = self.digest.wrapping_add(change.digest());
+                self.last_sequence = sequence;
+                self.leases.extend(&change.leases);
+                let mut puts = change.events.iter().filter(|event| !is_delete(event));
+                if let Some(put) = puts.next_back().and_then(|event| event.kv.as_ref()) {
+                    self.witness = Some(witness(put));
+                }
+            }
+            Entry::Base(new) => {
+                if self.chain() != Some(new.base.chain) {
+                    (self.revision, self.digest) = (new.revision, new.digest);
+                    (self.anchor, self.witness) = (None, new.witness.clone());
+                    self.last_sequence = sequence;
+                }
+                self.base = Some(new.base);
+            }
+            Entry::Anchor(anchor) => self.anchor = Some(*anchor),
+            Entry::Users(users) => self.users = users.clone(),
+            Entry::Leases(leases) => {
+                self.leases.extend(&leases.granted);
+                for lease in &leases.ended {
+                    self.leases.remove(lease);
+                }
+            }
+            Entry::Stalled(stall) => self.stall = Some(stall.clone()),
+            Entry::Covered(()) => self.stall = None,
+            Entry::Change(_) | Entry::Settings(_) | Entry::Removed(()) | Entry::Members(_) => {}
+        }
+    }
+
+    pub fn chain(&self) -> Option<u64> {
+        self.base.map(|base| base.chain)
+    }
+
+    pub fn is_covered(&self) -> bool {
+        self.base.is_some() && self.stall.is_none()
+    }
+
+    /// The segments that hold the revisions between the base and this state, if there are any.
+    pub fn needed_segments(&self) -> Option<RangeInclusive<u64>> {
+        let base = self.base.filter(|base| base.revision < self.revision)?;
+        Some(base.sequence..=self.last_sequence)
+    }
+}
+
+impl Change {
+    pub fn digest(&self) -> u64 {
+        let mut digest = Context::new(&SHA256);
+        for event in &self.events {
+            digest.update(&event.encode_length_delimited_to_vec());
+        }
+        u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes"))
+    }
+
+    /// `None` if an event is not one that a server can send for this revision.
+    pub fn versions(&self) -> Option<Vec<Version>> {
+        let version = |(sub, event): (usize, &Event)| {
+            let kv = event.kv.as_ref().filter(|kv| !kv.key.is_empty())?;
+            let is_sound = match is_delete(event) {
+                true => kv.lease == 0,
+                false => kv.version >= 1 && (1..=self.revision).contains(&kv.create_revision),
+            };
+            is_sound.then(|| Version {
+                revision: Revision::new(self.revision, sub as i64),
+                create: kv.create_revision,
+                version: kv.version,
+                lease: LeaseId(kv.lease),
+                key: kv.key.clone(),
+                value: (!is_delete(event)).then(|| kv.value.clone()),
+            })
+        };
+        let versions: Option<Vec<_>> = self.events.iter().enumerate().map(version).collect();
+        versions.filter(|versions| !versions.is_empty() && (1..1 << 62).contains(&self.revision))
+    }
+}
+
+pub fn is_delete(event: &Event) -> bool {
+    event.r#type == EventType::Delete as i32
+}
+
+/// See `KeyspaceState::witness`. It shares no buffer with `put`.
+pub fn witness(put: &KeyValue) -> KeyValue {
+    KeyValue {
+        key: Bytes::copy_from_slice(&put.key),
+        value: Bytes::copy_from_slice(&crc32fast::hash(&put.value).to_be_bytes()),
+        ..*put
+    }
+}
+
+impl Users {
+    pub fn new(version: u64, users: &AuthState) -> Users {
+        let rows = users.rows().into_iter().map(|(key, value)| KeyspaceRow { key, value });
+        Users { version, rows: rows.collect() }
+    }
+
+    pub fn decode_rows(&self) -> Option<AuthState> {
+        let rows = self.rows.iter().map(|row| (row.key.clone(), row.value.clone()));
+        AuthState::load(rows).ok().filter(|_| !self.rows.is_empty())
+    }
+}
+
+impl Settings {
+    pub fn of(keyspace: &pb::Keyspace) -> Settings {
+        let limits = keyspace.limits.unwrap_or_default();
+        Settings {
+            name: keyspace.name.clone(),
+            quota_bytes: keyspace.quota_bytes,
+            phase: keyspace.phase,
+            limits: vec![
+                limits.keys(),
+                limits.leases(),
+                limits.watchers(),
+                limits.requests_per_second(),
+                limits.bytes_per_second(),
+                limits.history_ms(),
+                limits.history_revisions(),
+            ],
+            replicas: keyspace.placement.as_ref().map_or(0, |placement| placement.copies),
+        }
+    }
+
+    pub fn info(&self) -> KeyspaceInfo {
+        let mut limits = Limits::default().all();
+        limits.iter_mut().zip(&self.limits).for_each(|(limit, stored)| *limit = *stored);
+        KeyspaceInfo {
+            name: self.name.clone(),
+            quota_bytes: self.quota_bytes,
+            phase: match KeyspacePhase::try_from(self.phase) {
+                Ok(KeyspacePhase::Suspended) => Phase::Suspended,
+                Ok(KeyspacePhase::Deleted) => Phase::Deleted,
+                _ => Phase::Serving,
+            },
+            limits: Limits::of_all(limits),
+        }
+    }
+}

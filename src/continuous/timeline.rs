@@ -1,0 +1,291 @@
+//! Which times a history covers, and where in its segments a time or a revision is found.
+
+use super::Error;
+use super::format::{Base, DEFAULT, Entry, State};
+use super::history::{History, Run};
+use super::store::Location;
+use std::collections::BTreeMap;
+
+/// A time during which the backup process ran, but one keyspace was not covered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Outage {
+    pub keyspace: String,
+    pub from_ms: u64,
+    pub until_ms: u64,
+    pub reason: String,
+}
+
+/// Both ends are included.
+#[derive(Clone, Copy, Debug)]
+pub struct Span {
+    /// An index into `History::runs`.
+    pub run: usize,
+    pub from_ms: u64,
+    pub until_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct Timeline {
+    pub covered: Vec<Span>,
+    pub outages: Vec<Outage>,
+    /// The default keyspace's bases, each with the last revision reached from it, if it has a successor.
+    pub bases: BTreeMap<Base, Option<i64>>,
+}
+
+/// The state of a history at one moment.
+pub struct Point {
+    pub time_ms: u64,
+    pub state: State,
+}
+
+impl History {
+    /// The coverage of the runs that `wanted` selects: of the named keyspace, or else of the whole cluster. Reads
+    /// only the segments with transitions.
+    pub async fn timeline(
+        &self,
+        location: &Location,
+        only: Option<&str>,
+        wanted: impl Fn(&Run) -> bool,
+    ) -> Result<Timeline, Error> {
+        let mut timeline = Timeline::default();
+        for (index, run) in self.runs.iter().enumerate().filter(|(_, run)| wanted(run)) {
+            let mut walk = Walk {
+                timeline: &mut timeline,
+                run: index,
+                only,
+                open: None,
+                stalls: BTreeMap::new(),
+            };
+            let mut state = None;
+            for at in run.retained() {
+                let name = run.segment(at);
+                if state.is_some() && !run.is_consecutive(at) {
+                    walk.close(run.segment(at - 1).until_ms);
+                    state = None;
+                }
+                if !if state.is_some() { name.has_transitions } else { name.has_checkpoint } {
+                    continue;
+                }
+                let segment = self.read(location, name).await?;
+                let state = state.get_or_insert_with(|| {
+                    let state = segment.checkpoint.unwrap_or_default();
+                    walk.step(&state, name.from_ms);
+                    state
+                });
+                for record in &segment.records {
+                    let Some(entry) = record.entry.as_ref().filter(|it| it.is_transition()) else {
+                        continue;
+                    };
+                    let replaced = state.keyspaces.get(&DEFAULT).and_then(|it| it.base);
+                    if let (Entry::Base(new), DEFAULT, Some(old)) =
+                        (entry, record.keyspace, replaced)
+                    {
+                        walk.timeline.bases.insert(old, Some(new.previous_revision));
+                    }
+                    state.apply(record, name.sequence);
+                    walk.step(state, record.time_ms);
+                }
+            }
+            walk.close(run.until_ms);
+        }
+        Ok(timeline)
+    }
+
+    pub async fn at_time(
+        &self,
+        location: &Location,
+        run: &Run,
+        time_ms: u64,
+    ) -> Result<Point, Error> {
+        let index = run.segments.partition_point(|(name, _)| name.from_ms <= time_ms).max(1) - 1;
+        if index < run.last() && time_ms > run.segment(index).until_ms {
+            return Err(super::history::missing_segment(
+                &self.name,
+                run.segment(index).sequence + 1,
+            ));
+        }
+        let state =
+            self.replay(location, run, index, |_, record| record.time_ms <= time_ms).await?;
+        Ok(Point { time_ms, state })
+    }
+
+    /// The last moment at which the keyspace `name` had a base and, if one is given, was at `revision`. Moments
+    /// that are covered (see `State::is_covered` for `only`) are preferred.
+    pub async fn last_moment(
+        &self,
+        location: &Location,
+        (name, revision): (&str, Option<i64>),
+        only: Option<&str>,
+    ) -> Result<Option<Point>, Error> {
+        let mut best: Option<Found> = None;
+        let mut keyspace_id = None;
+        'runs: for (run_index, run) in self.runs.iter().enumerate().rev() {
+            let mut end = run.segments.len();
+            while end > run.retained().start {
+                let begin = self.checkpoint_before(run, end - 1)?;
+                let range = begin..std::mem::replace(&mut end, begin);
+                let checkpoint = self.replay(location, run, begin, |_, _| false).await?;
+                let first = checkpoint.find(name).filter(|(_, it)| it.base.is_some());
+                let first = first.map(|(id, keyspace)| (id, keyspace.revision));
+                let has_transitions = range.clone().any(|at| run.segment(at).has_transitions);
+                let is_later = first.is_none_or(|(_, first)| revision.is_some_and(|it| first > it));
+                if is_later && !has_transitions {
+                    continue;
+                }
+                let search = Search { run: run_index, name, revision, only };
+                let (found, last_id) = self.search(location, &search, range, checkpoint).await?;
+                // Revisions refer to the newest keyspace of the name, not to a deleted one before it.
+                keyspace_id = keyspace_id.or(last_id);
+                if let Some(found) = found.filter(|found| Some(found.keyspace) == keyspace_id)
+                    && (found.is_covered || best.is_none())
+                {
+                    let is_final = found.is_covered || revision.is_none();
+                    best = Some(found);
+                    if is_final {
+                        break 'runs;
+                    }
+                }
+                if first
+                    .is_some_and(|(id, first)| Some(id) == keyspace_id && Some(first) < revision)
+                {
+                    break 'runs;
+                }
+            }
+        }
+        let Some(found) = best else { return Ok(None) };
+        let run = &self.runs[found.run];
+        let mut state =
+            self.replay(location, run, found.segment, |at, _| at < found.records).await?;
+        if let (Some(keyspace), Some(revision)) =
+            (state.keyspaces.get_mut(&found.keyspace), revision)
+        {
+            keyspace.revision = revision;
+            keyspace.anchor = keyspace.anchor.filter(|anchor| anchor.revision <= revision);
+        }
+        Ok(Some(Point { time_ms: found.time_ms, state }))
+    }
+
+    /// The best moment within the segments of one checkpoint, and the last ID that the name had in them.
+    async fn search(
+        &self,
+        location: &Location,
+        search: &Search<'_>,
+        range: std::ops::Range<usize>,
+        mut state: State,
+    ) -> Result<(Option<Found>, Option<u64>), Error> {
+        let (run, mut best, mut last_id) = (&self.runs[search.run], None::<Found>, None);
+        for at in range {
+            let name = run.segment(at);
+            let segment = self.read(location, name).await?;
+            let end_ms = if at == run.last() { run.until_ms } else { name.until_ms };
+            // Between a new chain's base and its first recorded state, any revision can be restored.
+            let mut begins_chain = None;
+            for records in 0..=segment.records.len() {
+                let next = segment.records.get(records);
+                if let Some((id, keyspace)) = state.find(search.name)
+                    && let Some(base) = keyspace.base
+                {
+                    last_id = Some(id);
+                    let oldest =
+                        if begins_chain == Some(id) { base.revision } else { keyspace.revision };
+                    let is_exact = search.revision.is_none_or(|it| it == keyspace.revision);
+                    if search.revision.is_none_or(|it| (oldest..=keyspace.revision).contains(&it)) {
+                        let is_covered =
+                            is_exact && search.revision.is_some() && state.is_covered(search.only);
+                        if is_covered || !best.as_ref().is_some_and(|best| best.is_covered) {
+                            let time_ms = next.map_or(end_ms, |next| next.time_ms);
+                            best = Some(Found {
+                                run: search.run,
+                                segment: at,
+                                records,
+                                time_ms,
+                                keyspace: id,
+                                is_covered,
+                            });
+                        }
+                    }
+                }
+                let Some(record) = next else { break };
+                let chain = state.keyspaces.get(&record.keyspace).and_then(|it| it.chain());
+                begins_chain = match &record.entry {
+                    Some(Entry::Base(new)) if chain != Some(new.base.chain) => {
+                        Some(record.keyspace)
+                    }
+                    Some(Entry::Change(_)) if begins_chain == Some(record.keyspace) => None,
+                    _ => begins_chain,
+                };
+                state.apply(record, name.sequence);
+            }
+        }
+        Ok((best, last_id))
+    }
+}
+
+struct Search<'a> {
+    run: usize,
+    name: &'a str,
+    revision: Option<i64>,
+    only: Option<&'a str>,
+}
+
+/// The moment after the first `records` records of a segment.
+struct Found {
+    run: usize,
+    segment: usize,
+    records: usize,
+    time_ms: u64,
+    keyspace: u64,
+    is_covered: bool,
+}
+
+/// Turns the successive states of one run into spans and outages.
+struct Walk<'a> {
+    timeline: &'a mut Timeline,
+    run: usize,
+    only: Option<&'a str>,
+    /// Since when the state has been covered.
+    open: Option<u64>,
+    stalls: BTreeMap<u64, Outage>,
+}
+
+impl Walk<'_> {
+    fn step(&mut self, state: &State, time_ms: u64) {
+        if state.is_covered(self.only) {
+            self.open.get_or_insert(time_ms);
+        } else {
+            self.close_span(time_ms.saturating_sub(1));
+        }
+        if let Some(base) = state.keyspaces.get(&DEFAULT).and_then(|it| it.base) {
+            self.timeline.bases.entry(base).or_default();
+        }
+        // Only while the default keyspace is covered: otherwise the whole cluster was out of reach.
+        let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|it| it.is_covered());
+        let stall = |id: &u64| state.keyspaces.get(id)?.stall.as_ref().filter(|_| is_connected);
+        let ended = self.stalls.extract_if(.., |id, _| stall(id).is_none());
+        self.timeline
+            .outages
+            .extend(ended.map(|(_, outage)| Outage { until_ms: time_ms, ..outage }));
+        for (id, keyspace) in state.keyspaces.iter().filter(|(_, it)| it.stall.is_some()) {
+            let Some(stall) = stall(id) else { break };
+            let outage = self.stalls.entry(*id).or_insert_with(|| Outage {
+                keyspace: keyspace.settings.name.clone(),
+                from_ms: time_ms,
+                until_ms: time_ms,
+                reason: String::new(),
+            });
+            outage.reason.clone_from(&stall.reason);
+        }
+    }
+
+    fn close_span(&mut self, until_ms: u64) {
+        if let Some(from_ms) = self.open.take().filter(|from_ms| *from_ms <= until_ms) {
+            self.timeline.covered.push(Span { run: self.run, from_ms, until_ms });
+        }
+    }
+
+    fn close(&mut self, until_ms: u64) {
+        self.close_span(until_ms);
+        let open = std::mem::take(&mut self.stalls).into_values();
+        self.timeline.outages.extend(open.map(|outage| Outage { until_ms, ..outage }));
+    }
+}
