@@ -1,0 +1,3 @@
+module quorate/tests/kubernetes/workload
+
+go 1.24.0
