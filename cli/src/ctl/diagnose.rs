@@ -112,7 +112,15 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
     let answers =
         || survey.endpoints.iter().filter_map(|told| Some((told, told.status.as_ref().ok()?)));
 
+    // Members may be there for each other that are not reached from here.
+    let is_led = answers().any(|(_, status)| status.leader != 0);
+    let cut_off =
+        |endpoint: &str| format!("{endpoint} answers, but does not get through to a leader");
+    let reconnect =
+        "the others must reach it at its peer URL, and it them; its log says whom it misses";
+
     for told in &survey.endpoints {
+        let is_catching_up = told.metrics.contains("\nquorate_server_is_current 0");
         let of_users =
             ["user name is empty", "authentication failed", "permission denied", "auth token"];
         match &told.status {
@@ -120,7 +128,11 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
                 format!("{} does not let you in: {why}", told.endpoint),
                 "users are switched on: give a name and its password with --user",
             ),
-            Err(_) if told.metrics.contains("\nquorate_server_is_current 0") => say(
+            // The others have a quorum, so what it lacks is the connection to them.
+            Err(_) if is_catching_up && is_led && told.sum("etcd_server_has_leader") == 0.0 => {
+                say(cut_off(&told.endpoint), reconnect);
+            }
+            Err(_) if is_catching_up => say(
                 format!("{} is catching up, and serves no requests until it has", told.endpoint),
                 "that needs a quorum: bring the other members back (its /readyz says what it waits for); if most \
                  are lost: docs/recovery/majority.md",
@@ -145,8 +157,6 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
     }
     let voters = survey.members.iter().filter(|member| !member.is_learner).count();
     let away = voters.saturating_sub(answers().filter(|(_, status)| !status.is_learner).count());
-    // Members may be there for each other that are not reached from here.
-    let is_led = answers().any(|(_, status)| status.leader != 0);
     if away * 2 >= voters && voters > 0 && !is_led {
         say(
             format!("{away} of {voters} voting members are away: nothing can be written"),
@@ -171,10 +181,7 @@ fn findings(survey: &Survey) -> Vec<(String, String)> {
     }
     for (told, status) in answers().filter(|_| is_led) {
         if status.leader == 0 || !status.is_learner && told.read.is_none() {
-            say(
-                format!("{} answers, but does not get through to a leader", told.endpoint),
-                "the others must reach it at its peer URL, and it them; its log says whom it misses",
-            );
+            say(cut_off(&told.endpoint), reconnect);
         }
     }
     let versions: BTreeSet<&str> = answers().map(|(_, status)| status.version.as_str()).collect();
