@@ -1,5 +1,7 @@
 //! Backups of members that have lived, and clusters that begin with one.
 
+mod stores;
+
 use super::{Contents, PieceSum, Progress, SnapshotWriter, Source, Status, open};
 use crate::io::{Disk, MemDisk, OpenMode};
 use crate::node::boot::{BootConfig, BootError, Founding, boot};

@@ -1,0 +1,239 @@
+//! Store files and data directories as backups: with their WAL, copied while in use, and merged.
+
+use super::found_anew;
+use crate::backup::{
+    Image, RestoreOptions, RestoreReport, SnapshotWriter, WalSource, restore_file,
+};
+use crate::io::{Disk, MemDisk, OpenMode};
+use crate::mvcc::KeyspaceView;
+use crate::node::Action;
+use crate::node::restore::{RestoreConfig, RestoreError, StoreSource};
+use crate::node::tests::cluster::{Cluster, group_ids};
+use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
+use crate::types::placement::{Members, PlaceCommand};
+use crate::types::prng::Prng;
+use crate::types::{GroupId, NodeId, RootCommand};
+use std::path::{Path, PathBuf};
+
+const DB: &str = "/data/member/snap/db";
+const WAL: &str = "/data/member/wal";
+const TENANT: GroupId = GroupId(2);
+
+/// A cluster of one member in `/new`.
+fn target() -> RestoreConfig {
+    RestoreConfig { data_dir: "/new".into(), ..restore_config(&new_rows(1), 0, 1) }
+}
+
+fn restored(disk: &MemDisk, path: &str, wal: WalSource) -> Result<RestoreReport, RestoreError> {
+    let options = RestoreOptions { wal, ..RestoreOptions::default() };
+    restore_file(&dyn_disk(disk), Path::new(path), &options, &target())
+}
+
+fn restored_view(disk: &MemDisk, group: GroupId) -> KeyspaceView {
+    let store = StoreSource::open(&dyn_disk(disk), Path::new("/new/member/snap/db")).unwrap();
+    store.view(group).unwrap()
+}
+
+fn files(disk: &MemDisk, dir: &str) -> Vec<PathBuf> {
+    disk.list(Path::new(dir)).unwrap().iter().map(|name| Path::new(dir).join(name)).collect()
+}
+
+fn image(cluster: &mut Cluster, id: NodeId) -> MemDisk {
+    cluster.crash(id);
+    cluster.nodes[&id].disk.fork()
+}
+
+#[test]
+fn the_wal_beside_a_store_is_replayed_without_changing_either() {
+    let mut old = Cluster::settled(1, 2, |_| {});
+    let id = old.ids()[0];
+    // It never ends, so the writes below are in the WAL alone.
+    let _checkpoint = old.begin_checkpoint(id);
+    for (group, key) in [(GroupId::ROOT, "a"), (GroupId::ROOT, "b"), (TENANT, "c")] {
+        old.write(id, group, key, "v").unwrap();
+    }
+    let disk = image(&mut old, id);
+    let all = |disk: &MemDisk| {
+        let paths = files(disk, WAL).into_iter().chain([DB.into()]);
+        paths.map(|path| (disk.contents(&path), path)).collect::<Vec<_>>()
+    };
+    let revisions = |wal| {
+        let copy = disk.fork();
+        let report = restored(&copy, DB, wal).unwrap();
+        assert!(all(&copy) == all(&disk), "the source has changed");
+        report.keyspaces.iter().map(|keyspace| keyspace.revision).collect::<Vec<_>>()
+    };
+    assert_eq!(revisions(WalSource::Beside), [3, 2]);
+    assert_eq!(revisions(WalSource::At(WAL.into())), [3, 2]);
+    assert_eq!(revisions(WalSource::Ignore), [1, 1]);
+    let error = restored(&disk, DB, WalSource::At("/typo".into())).unwrap_err();
+    assert_eq!(error.to_string(), "there is no WAL in /typo");
+}
+
+/// Copies a file as `cp` does, front to back, and calls `pause` between the reads.
+fn copy_file(from: &MemDisk, to: &MemDisk, path: &Path, pause: &mut dyn FnMut()) {
+    // A WAL segment may have been recycled since the directory was listed.
+    let Ok(source) = from.open(path, OpenMode::Read) else { return };
+    to.create_dir_all(path.parent().unwrap()).unwrap();
+    let copy = to.open(path, OpenMode::CreateNew).unwrap();
+    let (mut buffer, mut at) = (vec![0; 6 << 10], 0);
+    while let read @ 1.. = source.read_at(&mut buffer, at).unwrap() {
+        copy.write_at(&[&buffer[..read]], at).unwrap();
+        at += read as u64;
+        pause();
+    }
+}
+
+#[test]
+fn a_copy_of_a_running_member_is_a_state_that_existed_or_is_refused() {
+    let mut old = Cluster::settled(1, 2, |config| {
+        config.checkpoint.tail_entries = 3;
+        config.wal.segment_bytes = 16 << 10;
+    });
+    let id = old.ids()[0];
+    let live = old.nodes[&id].disk.clone();
+    let (mut accepted, mut damaged, mut checkpoints_survived) = (0, 0, 0);
+    for seed in 0..48 {
+        let mut draws = Prng::new(seed);
+        let (copy, with_wal) = (MemDisk::new(seed), seed % 3 > 0);
+        let before = group_ids(2).into_iter().map(|group| old.view(id, group).revision());
+        let before: Vec<i64> = before.collect();
+        let checkpoints = old.member(id).state.applier.checkpoints();
+        // The slow copies outlast the time for which a member keeps freed pages unused.
+        let speeds = [(0, 0), (2, 10), (5, 10), (12, 10), (24, 700)];
+        let (mut writes_left, pause_ms) = speeds[draws.below(5) as usize];
+        let mut pause = || {
+            while writes_left > 0 && draws.chance(3, 5) {
+                writes_left -= 1;
+                let (group, key) = (GroupId(1 + draws.below(2)), format!("k{}", draws.below(9)));
+                old.write(id, group, &key, &"x".repeat(draws.below(400) as usize)).unwrap();
+                old.run(pause_ms);
+            }
+        };
+        for dir in [["/data/member/snap", WAL], [WAL, "/data/member/snap"]][seed as usize % 2] {
+            for path in files(&live, dir).iter().filter(|_| with_wal || dir != WAL) {
+                copy_file(&live, &copy, path, &mut pause);
+            }
+        }
+        let report = match restored(&copy, DB, WalSource::Beside) {
+            Ok(report) => report,
+            Err(
+                error @ (RestoreError::SourceDamaged { .. } | RestoreError::WalUnusable { .. }),
+            ) => {
+                damaged += u32::from(matches!(error, RestoreError::SourceDamaged { .. }));
+                assert!(!copy.exists(Path::new("/new")).unwrap(), "seed {seed}");
+                continue;
+            }
+            Err(error) => panic!("seed {seed}: {error}"),
+        };
+        accepted += 1;
+        checkpoints_survived += old.member(id).state.applier.checkpoints() - checkpoints;
+        for (keyspace, before) in report.keyspaces.iter().zip(before) {
+            let (group, revision) = (keyspace.group, keyspace.revision);
+            assert!(!with_wal || revision >= before, "seed {seed}: {revision} after {before}");
+            let expected = old.view(id, group).hash_kv(revision).unwrap();
+            assert_eq!(restored_view(&copy, group).hash_kv(0).unwrap(), expected, "seed {seed}");
+        }
+    }
+    assert!(accepted >= 16 && damaged >= 2, "{accepted} accepted, {damaged} with reused pages");
+    assert!(checkpoints_survived > 0, "no accepted copy overlapped a checkpoint");
+}
+
+#[test]
+fn the_newest_image_is_chosen_by_term_and_not_by_revision() {
+    let mut old = Cluster::settled(3, 1, |_| {});
+    old.run(1_000);
+    let deposed = old.leader(GroupId::ROOT).unwrap();
+    old.write(deposed, GroupId::ROOT, "first", "v").unwrap();
+    let others: Vec<NodeId> = old.ids().into_iter().filter(|id| *id != deposed).collect();
+    old.cut.extend(others.iter().flat_map(|id| [(deposed, *id), (*id, deposed)]));
+    for n in 0..5 {
+        old.put(deposed, GroupId::ROOT, &format!("never-committed-{n}"), "v");
+    }
+    old.run(300);
+    let stale = image(&mut old, deposed);
+    old.run_until("a new leader", 60_000, |old| old.leader(GroupId::ROOT).is_some());
+    let leader = old.leader(GroupId::ROOT).unwrap();
+    old.write(leader, GroupId::ROOT, "acknowledged", "v").unwrap();
+    let stores = [stale, image(&mut old, leader)].map(|disk| {
+        StoreSource::open_with(&dyn_disk(&disk), Path::new(DB), &WalSource::Beside).unwrap()
+    });
+    assert_eq!(stores.each_ref().map(|it| it.view(GroupId::ROOT).unwrap().revision()), [7, 3]);
+    assert_eq!(Image::newest_of(&stores).unwrap().1[&GroupId::ROOT], 1);
+}
+
+#[test]
+fn a_store_lacks_the_keyspaces_of_other_members_and_all_stores_together_have_them() {
+    let mut old = Cluster::settled(3, 1, |_| {});
+    let ids = old.ids();
+    old.run(2_000);
+    let (name, away) = ("placed".to_string(), Members::new());
+    let create = PlaceCommand::Create { name, quota_bytes: 5 << 20, load: None, copies: 1, away };
+    let command = RootCommand::Place(create);
+    old.call(ids[0], |token| Action::ProposeRoot { token, command }).unwrap();
+    old.run(3_000);
+    let homes = old.member(ids[0]).core.root().catalogue.placement(TENANT).unwrap().homes.clone();
+    let home = *homes.first().unwrap();
+    old.write(home, TENANT, "k", "v").unwrap();
+    let other = *ids.iter().find(|id| **id != home).unwrap();
+    let images = [other, home].map(|id| image(&mut old, id));
+
+    let error = restored(&images[0], DB, WalSource::Beside).unwrap_err();
+    assert!(matches!(&error, RestoreError::Incomplete { missing } if missing[0].name == "placed"));
+    assert!(!images[0].exists(Path::new("/new")).unwrap());
+    let options = RestoreOptions { allow_incomplete: true, ..RestoreOptions::default() };
+    let report = restore_file(&dyn_disk(&images[0]), Path::new(DB), &options, &target()).unwrap();
+    assert_eq!((report.keyspaces.len(), report.missing.len()), (1, 1));
+
+    let stores = images.map(|disk| {
+        StoreSource::open_with(&dyn_disk(&disk), Path::new(DB), &WalSource::Beside).unwrap()
+    });
+    let merged = MemDisk::new(1);
+    let writer = SnapshotWriter::of_image(Image::newest_of(&stores).unwrap().0);
+    writer.write_file(&merged, Path::new("/merged")).unwrap();
+    let rows = new_rows(3);
+    let disks = (0..3).map(|at| {
+        let (disk, config) = (merged.fork(), restore_config(&rows, at, at as u64));
+        let options = RestoreOptions::default();
+        let report = restore_file(&dyn_disk(&disk), Path::new("/merged"), &options, &config);
+        let tenant = report.unwrap().keyspaces.remove(1);
+        assert_eq!((tenant.replicas, tenant.info.quota_bytes), (Some(1), 5 << 20));
+        disk
+    });
+    let mut new = found_anew(&rows, disks.collect(), restore_config(&rows, 0, 0).cluster);
+    let holders = |new: &Cluster| {
+        new.member(rows[0].id).core.root().catalogue.placement(TENANT).unwrap().holders.clone()
+    };
+    new.run_until("one replica is left", 120_000, |new| holders(new).len() == 1);
+    assert_eq!(new.value(*holders(&new).first().unwrap(), TENANT, "k").unwrap(), "v");
+}
+
+#[test]
+fn a_failed_restore_removes_only_what_it_created() {
+    let mut old = Cluster::settled(1, 1, |_| {});
+    let id = old.ids()[0];
+    let disk = image(&mut old, id);
+    let before = files(&disk, WAL);
+    // The leftover of an interrupted attempt does not make another member's WAL ours.
+    disk.create_dir_all(Path::new("/new/member/snap")).unwrap();
+    disk.open(Path::new("/new/member/snap/db.restoring"), OpenMode::CreateNew).unwrap();
+    let onto = |config: RestoreConfig| {
+        restore_file(&dyn_disk(&disk), Path::new(DB), &RestoreOptions::default(), &config)
+    };
+    let refused = onto(RestoreConfig { wal_dir: Some(WAL.into()), ..target() });
+    assert!(matches!(refused, Err(RestoreError::Exists { .. })), "{refused:?}");
+    assert_eq!(files(&disk, WAL), before);
+
+    // The disk fills up, and the WAL directory has somebody else's file in it.
+    disk.create_dir_all(Path::new("/shared")).unwrap();
+    disk.open(Path::new("/shared/precious"), OpenMode::CreateNew).unwrap();
+    let used = |disk: &MemDisk| {
+        disk.set_capacity(Some(1 << 40));
+        (1 << 40) - disk.free_bytes(Path::new("/")).unwrap()
+    };
+    disk.set_capacity(Some(used(&disk) + (100 << 10)));
+    let (data_dir, wal_dir) = ("/a/b/c".into(), Some("/shared".into()));
+    onto(RestoreConfig { data_dir, wal_dir, ..target() }).unwrap_err();
+    assert_eq!(files(&disk, "/shared"), [Path::new("/shared/precious")]);
+    assert!(!disk.exists(Path::new("/a")).unwrap());
+}
