@@ -4,11 +4,15 @@
 //! Three things can follow that batch: zeros, the stale records of a recycled segment, and the
 //! remains of a batch that was torn by a crash or damaged later. Only the last is a tail.
 
-use super::batch::{ALIGN, COMMIT_BYTES, HEAD_MAGIC, SEAL_BATCH_BYTES, batch_seed, head_at};
+use super::batch::{ALIGN, COMMIT_BYTES, HEAD_MAGIC, batch_seed, head_at};
 use super::record::{Kind, RawRecord};
 use crate::codec::variants::Numbered as _;
 use std::fmt;
 use std::path::PathBuf;
+
+/// Each earlier use of a recycled segment ends with a seal. So stale records include a batch head,
+/// unless all that remains of them is the ends of a few seals, each shorter than 72 bytes.
+const HEADLESS_STALE_BYTES_MAX: usize = 512;
 
 /// Bytes at the end of the WAL that belong to no valid batch. Opening the WAL discards them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,11 +38,9 @@ pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
         return usize::try_from(length).map_or(rest.len(), |length| length.min(rest.len()));
     }
     let written = &rest[..without_trailing_zeros(rest)];
-    // Stale records end with the seal of the segment's previous use, which has a batch head unless
-    // so much of it was overwritten that less than a seal remains.
     let has_heads =
         written.chunks(ALIGN).skip(1).any(|word| word.starts_with(&HEAD_MAGIC.to_le_bytes()));
-    if !has_heads && written.len() as u64 > SEAL_BATCH_BYTES {
+    if !has_heads && written.len() > HEADLESS_STALE_BYTES_MAX {
         return written.len().next_multiple_of(ALIGN).min(rest.len());
     }
     // The head is lost. The commit record's checksum is seeded with the batch's position, so it

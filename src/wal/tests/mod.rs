@@ -3,6 +3,7 @@
 mod crash;
 mod damage;
 mod model;
+mod tail;
 mod work;
 
 use super::{Batch, Record, Wal, WalIdentity, WalOptions};
