@@ -22,6 +22,9 @@ mod options;
 mod table;
 mod takeover;
 
+#[cfg(test)]
+mod tests;
+
 pub use force::force_new_cluster;
 pub use inspect::Location;
 pub use names::Names;

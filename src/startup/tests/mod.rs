@@ -1,0 +1,219 @@
+//! Starts on disks in memory. The data of every fixture is one lease and no key, so a start that
+//! takes "revision 1" or "has never run" for "empty" loses it.
+
+mod table;
+mod takeover;
+
+use super::{ClusterOptions, ClusterState, InitialMember, Options, RefusalKind, StartError, start};
+use crate::backup::{self, Contents, SnapshotWriter};
+use crate::io::{Disk, Io, MemDisk, OpenMode, tokio_backend};
+use crate::node::handle::RequestLimits;
+use crate::node::start::{StartConfig, close};
+use crate::node::survivor::{self, Tail};
+use crate::node::telling::Expected;
+use crate::node::tests::cluster::Cluster;
+use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
+use crate::node::{Action, BootConfig, CoreConfig, Founding, restore};
+use crate::types::url::Url;
+use crate::types::{ClusterId, Command, GroupId, Incarnation, LeaseId, NodeId};
+use prost::encoding::{bytes, uint64};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+const DB: &str = "/data/member/snap/db";
+const DEFAULT_WAL: &str = "/data/member/wal";
+const FLAG_WAL: &str = "/fast/wal";
+const PEER_URL: &str = "http://127.0.0.1:1";
+
+/// File names and contents.
+type Files = Vec<(String, Vec<u8>)>;
+
+/// The files of one member.
+#[derive(Clone)]
+struct MemberFiles {
+    db: Vec<u8>,
+    wal: Files,
+}
+
+impl MemberFiles {
+    fn of(disk: &MemDisk, db: &str) -> MemberFiles {
+        let names = disk.list(Path::new(DEFAULT_WAL)).unwrap().into_iter();
+        let segments = names.filter(|name| name.ends_with(".wal"));
+        let read = |name| (name, Vec::new());
+        let mut wal: Files = segments.map(read).collect();
+        for (name, contents) in &mut wal {
+            *contents = disk.contents(format!("{DEFAULT_WAL}/{name}")).unwrap();
+        }
+        MemberFiles { db: disk.contents(db).unwrap(), wal }
+    }
+
+    fn put(&self, disk: &MemDisk, data_dir: &str) {
+        write(disk, &format!("{data_dir}/member/snap/db"), &self.db);
+        write_all(disk, &format!("{data_dir}/member/wal"), &self.wal);
+    }
+}
+
+struct Fixtures {
+    /// Has acknowledged the lease, and crashed before its first checkpoint: the store is empty.
+    crashed: MemberFiles,
+    /// Restored from a snapshot with the lease, and never started.
+    restored: MemberFiles,
+    /// The same by etcd's tool.
+    etcd: MemberFiles,
+    /// A bootstrap up to its last step.
+    bootstrapping: MemberFiles,
+    /// The WAL of another member.
+    foreign_wal: Files,
+}
+
+impl Fixtures {
+    fn new() -> Fixtures {
+        let small: fn(&mut BootConfig) = |config| config.wal.segment_bytes = 8 << 10;
+        let mut cluster = Cluster::settled(1, 1, small);
+        let id = cluster.ids()[0];
+        let empty_store = cluster.nodes[&id].disk.contents(DB).unwrap();
+        let command = Command::LeaseGrant { id: LeaseId(77), ttl_seconds: 600 };
+        cluster.call(id, |token| Action::Propose { group: GroupId::ROOT, token, command }).unwrap();
+        let crashed =
+            MemberFiles { db: empty_store, ..MemberFiles::of(&cluster.nodes[&id].disk, DB) };
+
+        let (backups, file) = (MemDisk::new(1), Path::new("/snapshot"));
+        let contents = Contents::of_applier(&cluster.member(id).state.applier);
+        SnapshotWriter::new(contents).write_file(&backups, file).unwrap();
+        let restored = |seed| {
+            let (disk, mut config) = (MemDisk::new(seed), restore_config(&new_rows(1), 0, seed));
+            config.wal.segment_bytes = 8 << 10;
+            let mut source = backup::open(&dyn_disk(&backups), file).unwrap();
+            restore(&dyn_disk(&disk), &mut source, &config).unwrap();
+            MemberFiles::of(&disk, DB)
+        };
+
+        let disk = MemDisk::new(4);
+        let mut config = cluster.nodes[&id].config.clone();
+        config.core.incarnation = Incarnation(0xb007);
+        drop(crate::node::boot(dyn_disk(&disk), config).unwrap());
+        Fixtures {
+            crashed,
+            restored: restored(2),
+            etcd: MemberFiles { db: backups.contents(file).unwrap(), wal: etcd_wal() },
+            bootstrapping: MemberFiles::of(&disk, DB),
+            foreign_wal: restored(3).wal,
+        }
+    }
+}
+
+/// The WAL that `etcdutl snapshot restore` writes for one member: its IDs, and the entry that adds it.
+fn etcd_wal() -> Files {
+    let message = |numbers: &[(u32, u64)], data: (u32, Vec<u8>)| {
+        let mut out = Vec::new();
+        numbers.iter().for_each(|(tag, number)| uint64::encode(*tag, number, &mut out));
+        bytes::encode(data.0, &data.1, &mut out);
+        out
+    };
+    let member = format!(r#"{{"id":7,"peerURLs":["{PEER_URL}"],"name":"m"}}"#);
+    let metadata = message(&[(1, 7), (2, 0xc1)], (15, Vec::new()));
+    let entry = message(&[(1, 1), (3, 1)], (4, message(&[], (4, member.into_bytes()))));
+    let (mut file, mut crc) = (Vec::new(), 0);
+    for (kind, data) in [(1, metadata), (2, entry)] {
+        crc = crc32c::crc32c_append(crc, &data);
+        let record = message(&[(1, kind), (2, crc.into())], (3, data));
+        file.extend((record.len() as u64).to_le_bytes());
+        file.extend(record);
+    }
+    vec![(format!("{:016x}-{:016x}.wal", 0, 0), file)]
+}
+
+fn write(disk: &MemDisk, path: &str, contents: &[u8]) {
+    let (path, dir) = (Path::new(path), Path::new(path).parent().unwrap());
+    disk.create_dir_all(dir).unwrap();
+    let file = disk.open(path, OpenMode::CreateNew).unwrap();
+    file.write_at(&[contents], 0).unwrap();
+    file.sync_data().unwrap();
+    disk.sync_dir(dir).unwrap();
+}
+
+fn write_all(disk: &MemDisk, dir: &str, files: &Files) {
+    files.iter().for_each(|(name, contents)| write(disk, &format!("{dir}/{name}"), contents));
+}
+
+/// Every file with its contents, and every directory.
+fn image(disk: &MemDisk) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    let (mut image, mut paths) = (BTreeMap::new(), vec![PathBuf::from("/")]);
+    while let Some(path) = paths.pop() {
+        paths.extend(disk.list(&path).unwrap_or_default().iter().map(|name| path.join(name)));
+        image.insert(path.clone(), disk.contents(&path));
+    }
+    image
+}
+
+fn options(wal_dir: Option<&str>) -> Options {
+    let core = CoreConfig::new(ClusterId(0), NodeId::NONE, Incarnation(0), 0);
+    let mut boot = BootConfig::new("/data", core, Founding::Never);
+    boot.wal_dir = wal_dir.map(PathBuf::from);
+    boot.wal.segment_bytes = 8 << 10;
+    let peer_urls = vec![Url::parse(PEER_URL).unwrap()];
+    let limits = RequestLimits { request_bytes_max: 1 << 20, txn_ops_max: 128, token_ttl_ms: 1 };
+    Options {
+        cluster: ClusterOptions {
+            name: "m".into(),
+            advertise_peer_urls: peer_urls.clone(),
+            initial_cluster: vec![InitialMember { name: "m".into(), peer_urls }],
+            token: "test".into(),
+            state: ClusterState::New,
+            uses_discovery: false,
+        },
+        boot,
+        fallback_data_dir: None,
+        force_new_cluster: false,
+        start: StartConfig {
+            listen_peers: Vec::new(),
+            peer_urls: Vec::new(),
+            ask_peers: Vec::new(),
+            limits,
+            checkpoint_entries: 10_000,
+            progress_interval_ms: 600_000,
+            expected: Expected::default(),
+            observer: None,
+        },
+    }
+}
+
+fn io(disk: &MemDisk) -> Io {
+    Io { disk: dyn_disk(disk), ..tokio_backend::io(tokio::runtime::Handle::current()) }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Outcome {
+    /// The member ran, and has the lease.
+    Data,
+    Empty,
+    Refused(RefusalKind),
+    /// The table let it through, and a later check did not.
+    Failed,
+}
+
+/// Starts a member and stops it again. Asserts that a start that fails changes nothing.
+async fn outcome(disk: &MemDisk, options: Options) -> Outcome {
+    let (before, io) = (image(disk), io(disk));
+    let running = match start(&io, options.clone()).await {
+        Ok(running) => running,
+        Err(error) => {
+            assert!(image(disk) == before, "the files were changed: {error}");
+            return match error {
+                StartError::Refused(refusal) => Outcome::Refused(refusal.kind),
+                _ => Outcome::Failed,
+            };
+        }
+    };
+    close(&running, &*io.clock).await;
+    drop(running);
+    disk.kill_process();
+    let mut options = options;
+    options.boot.data_dir = super::plan(&io.disk, &options.location()).unwrap().data_dir;
+    let config = super::boot_config(&io, &options).await.unwrap();
+    let member = survivor::caught_up(io.disk, config, Tail::Kept).unwrap();
+    match member.state.applier.view(GroupId::ROOT).unwrap().leases().unwrap().len() {
+        0 => Outcome::Empty,
+        _ => Outcome::Data,
+    }
+}

@@ -1,0 +1,208 @@
+//! Every combination of store, WAL directories, flag and lock.
+
+use super::*;
+use RefusalKind::*;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Db {
+    Absent,
+    Bootstrapping,
+    Restoring,
+    Restored,
+    Crashed,
+    Etcd,
+    EtcdSnapshotOnly,
+    Newer,
+    Garbage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Log {
+    /// No WAL; the directory may hold other files.
+    None,
+    /// The one that was created with the store.
+    Own,
+    /// The same with all its batches zeroed.
+    Emptied,
+    Foreign,
+    Etcd,
+    Garbage,
+}
+
+const DBS: [Db; 9] = [
+    Db::Absent,
+    Db::Bootstrapping,
+    Db::Restoring,
+    Db::Restored,
+    Db::Crashed,
+    Db::Etcd,
+    Db::EtcdSnapshotOnly,
+    Db::Newer,
+    Db::Garbage,
+];
+const LOGS: [Log; 6] = [Log::None, Log::Own, Log::Emptied, Log::Foreign, Log::Etcd, Log::Garbage];
+
+/// `named` is the WAL where the flags point. `unnamed` is the one in the default place despite
+/// `--wal-dir`, and is `None` without that flag.
+fn lay_out(fixtures: &Fixtures, db: Db, named: Log, unnamed: Option<Log>) -> MemDisk {
+    let disk = MemDisk::new(1);
+    let own = match db {
+        Db::Bootstrapping => &fixtures.bootstrapping,
+        Db::Crashed => &fixtures.crashed,
+        _ => &fixtures.restored,
+    };
+    match db {
+        Db::Absent => {}
+        Db::Bootstrapping => write(&disk, &format!("{DB}.bootstrapping"), &own.db),
+        Db::Restoring => write(&disk, &format!("{DB}.restoring"), &own.db),
+        Db::Restored | Db::Crashed => write(&disk, DB, &own.db),
+        Db::Etcd => write(&disk, DB, &fixtures.etcd.db),
+        Db::EtcdSnapshotOnly => write(&disk, "/data/member/snap/1-1.snap", b"etcd's"),
+        Db::Newer => write(&disk, DB, &[&own.db[..8], &[127], &own.db[9..]].concat()),
+        Db::Garbage => write(&disk, DB, b"garbage"),
+    }
+    let put = |dir: &str, log: Log| {
+        let mut files = match log {
+            Log::None => Vec::new(),
+            Log::Own | Log::Emptied | Log::Garbage => own.wal.clone(),
+            Log::Foreign => fixtures.foreign_wal.clone(),
+            Log::Etcd => fixtures.etcd.wal.clone(),
+        };
+        match log {
+            Log::Emptied => files[0].1[88..].fill(0),
+            Log::Garbage => files[0].1.fill(7),
+            _ => {}
+        }
+        write_all(&disk, dir, &files);
+    };
+    match unnamed {
+        Some(unnamed) => {
+            put(FLAG_WAL, named);
+            put(DEFAULT_WAL, unnamed);
+            write(&disk, "/fast/wal/notes.txt", b"not ours");
+        }
+        None => put(DEFAULT_WAL, named),
+    }
+    disk
+}
+
+fn expected(db: Db, named: Log, unnamed: Option<Log>) -> Outcome {
+    let unnamed = unnamed.unwrap_or(Log::None);
+    let is_leftover = |log| matches!(log, Log::None | Log::Own | Log::Emptied);
+    Outcome::Refused(match (db, named, unnamed) {
+        (Db::Absent, Log::None, Log::None) => return Outcome::Empty,
+        (Db::Bootstrapping, ..) if is_leftover(named) && is_leftover(unnamed) => {
+            return Outcome::Empty;
+        }
+        (Db::Absent | Db::Bootstrapping | Db::EtcdSnapshotOnly, ..) => StoreMissing,
+        (Db::Restoring, ..) => RestoreUnfinished,
+        (Db::Newer, ..) => NewerFormat,
+        (Db::Garbage, ..) | (_, Log::Garbage, _) => Damaged,
+
+        (Db::Etcd, Log::Own | Log::Emptied | Log::Foreign, _) => WalForeign,
+        (Db::Etcd, _, Log::Etcd) => WalElsewhere,
+        (Db::Etcd, Log::Etcd, _) => return Outcome::Data,
+        (Db::Etcd, Log::None, _) => WalMissing,
+
+        (_, Log::Own, _) => return Outcome::Data,
+        (_, Log::Emptied, Log::Own) => WalElsewhere,
+        (_, Log::Emptied, _) => return Outcome::Failed,
+        (_, _, Log::Own | Log::Emptied) => WalElsewhere,
+        (_, Log::Foreign, _) => WalForeign,
+        (_, Log::None | Log::Etcd, _) => WalMissing,
+    })
+}
+
+#[tokio::test]
+async fn every_combination_is_served_or_refused_unchanged() {
+    let fixtures = Fixtures::new();
+    let unnamed = || LOGS.map(Some).into_iter().chain([None]);
+    for (db, named) in DBS.into_iter().flat_map(|db| LOGS.map(|named| (db, named))) {
+        for unnamed in unnamed() {
+            let case = format!("{db:?} with {named:?}, and {unnamed:?} in the default place");
+            let options = options(unnamed.map(|_| FLAG_WAL));
+            let disk = lay_out(&fixtures, db, named, unnamed);
+
+            let in_use = disk.fork();
+            in_use.create_dir_all(Path::new("/data/member")).unwrap();
+            let _lock = in_use.lock(Path::new("/data/member/lock")).unwrap();
+            assert_eq!(outcome(&in_use, options.clone()).await, Outcome::Refused(InUse), "{case}");
+
+            let before = image(&disk);
+            let first = outcome(&disk, options.clone()).await;
+            assert_eq!(first, expected(db, named, unnamed), "{case}");
+            assert_eq!(outcome(&disk, options).await, first, "the second start of {case}");
+            // Whatever is not the member's own is still there, if under another name.
+            let after = image(&disk);
+            let others = [&fixtures.foreign_wal[0].1, &fixtures.etcd.wal[0].1, &fixtures.etcd.db];
+            for contents in others.into_iter().cloned().chain([b"not ours".to_vec()]).map(Some) {
+                let count =
+                    |image: &BTreeMap<_, _>| image.values().filter(|it| **it == contents).count();
+                assert_eq!(count(&after), count(&before), "{case}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_wal_that_was_used_is_no_leftover_of_a_bootstrap() {
+    let (crashed, disk) = (Fixtures::new().crashed, MemDisk::new(1));
+    write(&disk, &format!("{DB}.bootstrapping"), &crashed.db);
+    write_all(&disk, DEFAULT_WAL, &crashed.wal);
+    assert_eq!(outcome(&disk, options(None)).await, Outcome::Refused(StoreMissing));
+}
+
+#[tokio::test]
+async fn a_forgotten_wal_dir_is_named_even_if_an_old_copy_is_in_the_default_place() {
+    let fixtures = Fixtures::new();
+    for unnamed in [Log::None, Log::Own] {
+        let disk = lay_out(&fixtures, Db::Restored, Log::Own, Some(unnamed));
+        assert_eq!(outcome(&disk, options(Some(FLAG_WAL))).await, Outcome::Data);
+        assert_eq!(outcome(&disk, options(None)).await, Outcome::Refused(WalElsewhere));
+        let error = crate::startup::plan(&dyn_disk(&disk), &options(None).location()).unwrap_err();
+        assert!(error.to_string().contains("start with --wal-dir=/fast/wal"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_wal_that_ends_before_the_store_is_refused_with_its_torn_tail_intact() {
+    let (fixtures, disk) = (Fixtures::new(), MemDisk::new(1));
+    fixtures.crashed.put(&disk, "/data");
+    assert_eq!(outcome(&disk, options(None)).await, Outcome::Data);
+    // The checkpoint of that graceful stop, with the WAL from before it, cut in its second batch.
+    let (mut wal, mixed) = (fixtures.crashed.wal, MemDisk::new(2));
+    wal[0].1[250..].fill(0);
+    MemberFiles { db: disk.contents(DB).unwrap(), wal }.put(&mixed, "/data");
+    assert_eq!(outcome(&mixed, options(None)).await, Outcome::Failed);
+}
+
+#[tokio::test]
+async fn the_member_directory_is_no_data_directory() {
+    let disk = lay_out(&Fixtures::new(), Db::Restored, Log::Own, None);
+    let mut options = options(None);
+    options.boot.data_dir = "/data/member".into();
+    assert_eq!(outcome(&disk, options).await, Outcome::Refused(WrongLevel));
+}
+
+#[tokio::test]
+async fn without_data_dir_etcds_default_directory_is_used_or_named() {
+    let fixtures = Fixtures::new();
+    let unreadable = MemberFiles { wal: Vec::new(), ..fixtures.etcd.clone() };
+    let (ours, etcd) = (Some(&fixtures.restored), Some(&fixtures.etcd));
+    for (default, fallback, expected) in [
+        (None, None, Outcome::Empty),
+        (ours, None, Outcome::Data),
+        (None, etcd, Outcome::Data),
+        (None, ours, Outcome::Data),
+        (None, Some(&unreadable), Outcome::Refused(WalMissing)),
+        (ours, etcd, Outcome::Refused(TwoDataDirs)),
+        (ours, ours, Outcome::Refused(TwoDataDirs)),
+        (ours, Some(&unreadable), Outcome::Data),
+    ] {
+        let disk = MemDisk::new(1);
+        default.inspect(|files| files.put(&disk, "/data"));
+        fallback.inspect(|files| files.put(&disk, "/m.etcd"));
+        let options = Options { fallback_data_dir: Some("/m.etcd".into()), ..options(None) };
+        assert_eq!(outcome(&disk, options).await, expected);
+    }
+}
