@@ -10,6 +10,8 @@
 //! All four end when the watch does. An unbroken watch is the evidence that their answers come from the same
 //! history.
 
+mod continuity;
+
 use super::connection::Client;
 use super::format::{
     Anchor, Base, Change, DEFAULT, Entry, KeyspaceState, Leases, Members, Name, NewBase, Settings,
@@ -34,12 +36,11 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often leases and users are read. Also the probe interval in clusters with many keyspaces.
 const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
 /// With more keyspaces than this, idle ones are not watched or woken, so that servers can evict them.
 const ALWAYS_WATCHED_MAX: usize = 64;
 /// A watch that is silent for this long is idle, or stuck if the keyspace has newer revisions.
 const SILENCE: Duration = Duration::from_secs(30);
-/// Revisions after which the anchor is renewed. A proof reads those after the anchor again.
-const ANCHOR_REVISIONS: i64 = 100_000;
 
 /// Why an attempt to follow ended.
 pub enum Stop {
@@ -74,8 +75,11 @@ pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
         resumes = !matches!(stop, Stop::Compacted);
         match stop {
             Stop::Failed(problem) if id != DEFAULT => {
-                shared.journal(|journal, _| journal.fail(id, &problem));
-                shared.sleep(RETRY_INTERVAL).await;
+                let failures = shared.journal(|journal, _| {
+                    journal.fail(id, &problem);
+                    journal.liveness.get(&id).map_or(1, |liveness| liveness.failures)
+                });
+                shared.sleep(RETRY_INTERVAL * failures.min(4)).await;
             }
             Stop::Compacted => shared.sleep(PROBE_INTERVAL).await,
             stop => return stop,
@@ -152,6 +156,8 @@ struct Progress {
     base_users_version: u64,
     anchor: Option<Anchor>,
     is_anchor_due: bool,
+    /// The server's compact revision when the anchor was taken.
+    compact_revision: i64,
     /// The leases of the last probe that listed them.
     leases: Arc<BTreeMap<i64, i64>>,
     /// Leases first seen in a change after that, with their TTL and the last revision that mentions them.
@@ -190,104 +196,12 @@ impl Follower<'_> {
         self.shared.journal(|journal, _| journal.liveness.get_mut(&self.id).map(change));
     }
 
+    fn has_many_keyspaces(&self) -> bool {
+        self.shared.journal(|journal, _| journal.liveness.len() > ALWAYS_WATCHED_MAX)
+    }
+
     fn is_one_of_many(&self) -> bool {
-        self.id != DEFAULT
-            && self.shared.journal(|journal, _| journal.liveness.len() > ALWAYS_WATCHED_MAX)
-    }
-
-    fn diverged(&self, evidence: &str, stored: &KeyspaceState) -> Stop {
-        let (name, revision) = (&self.name, stored.revision);
-        Stop::Diverged(format!(
-            "keyspace {name} does not continue the backup's revision {revision}: {evidence}"
-        ))
-    }
-
-    fn check_identity(&self, probe: &Probe) -> Result<(), Stop> {
-        self.shared.journal(|journal, _| {
-            if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
-                return Err(Stop::Failed(
-                    "the endpoint now belongs to another cluster".to_string(),
-                ));
-            }
-            let (known, found) = (&journal.state.members, &probe.members);
-            if !known.is_empty() && !found.is_empty() && !found.iter().any(|it| known.contains(it))
-            {
-                return Err(Stop::Diverged("all members have new data directories".to_string()));
-            }
-            Ok(())
-        })
-    }
-
-    /// Continues the stored chain if the server provably has the same history: the same hash at the anchor, and
-    /// the same revisions after it. `None` if that can be neither proven nor disproven.
-    async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
-        let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
-        let mut watch = self.source.watch(anchor.revision + 1).await?;
-        match self.source.hash(anchor.revision).await? {
-            Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
-            // A compaction changes the hash.
-            Some((_, compacted)) if compacted > anchor.compact_revision => return Ok(None),
-            Some(_) => return Err(self.diverged("its history has another hash", stored)),
-            None => return Ok(None),
-        }
-        let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
-        while revision < stored.revision {
-            let Some(batch) = self.source.client.within_time(SILENCE, watch.next()).await? else {
-                return Ok(None);
-            };
-            for (next, events) in batch {
-                if revision == stored.revision {
-                    newer.push((next, events));
-                } else if next == revision + 1 {
-                    digest = digest.wrapping_add(Change { events, ..Change::default() }.digest());
-                    revision = next;
-                } else {
-                    return Ok(None);
-                }
-            }
-            yield_now().await;
-        }
-        if digest != stored.digest {
-            return Err(self.diverged("its last revisions have other changes", stored));
-        }
-        self.update(|progress| {
-            (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
-            (progress.base, progress.anchor) = (Some(base), Some(anchor));
-            progress.base_users_version = stored.users.version;
-            progress.leases = Arc::new(stored.leases.clone());
-        });
-        self.record(newer).await?;
-        Ok(Some(watch))
-    }
-
-    /// Begins a chain after `head`. Nothing recorded earlier is ever combined with it.
-    async fn begin_chain(&self, stored: &KeyspaceState, head: i64) -> Result<Watch, Stop> {
-        let watch = self.source.watch(head + 1).await?;
-        if let Some(witness) = &stored.witness
-            && self.source.contradicts(witness).await?
-        {
-            return Err(self.diverged("it lacks a write that the backup has", stored));
-        }
-        if stored.base.is_some() {
-            self.shared.log(&format!(
-                "keyspace {}: cannot prove that the cluster continues revision {}, usually because of a \
-                 compaction; taking a new base",
-                self.name, stored.revision
-            ));
-        }
-        self.shared.journal(|journal, now| {
-            if let Some(liveness) = journal.liveness.get_mut(&self.id) {
-                liveness.problem.get_or_insert_with(|| "its base is being taken".to_string());
-            }
-            if stored.base.is_some() {
-                journal.stall_one(self.id, now);
-            }
-        });
-        self.update(|progress| {
-            (progress.chain, progress.revision) = (self.shared.entropy.u64(), head);
-            progress.is_anchor_due = true;
-        });
-        Ok(watch)
+        self.id != DEFAULT && self.has_many_keyspaces()
     }
 
     async fn read(&self, mut watch: Watch) -> Result<Infallible, Stop> {
@@ -368,7 +282,7 @@ impl Follower<'_> {
                 known.applied_index = 0;
             }
             self.get(|progress| {
-                known.compact_revision = progress.anchor.map_or(-1, |it| it.compact_revision);
+                known.compact_revision = progress.compact_revision;
                 known.leases = progress.leases.clone();
             });
             let probe = self.source.probe(&known).await?;
@@ -388,7 +302,7 @@ impl Follower<'_> {
                 return Err(Stop::Compacted);
             }
             let head = self.update(|progress| {
-                let compared = progress.anchor.map(|anchor| anchor.compact_revision);
+                let compared = progress.anchor.map(|_| progress.compact_revision);
                 progress.is_anchor_due |=
                     probe.is_compacted && compared == Some(known.compact_revision);
                 progress.head = progress.head.max(probe.revision);
@@ -408,7 +322,8 @@ impl Follower<'_> {
                     shared.catalogue_changed.notify_one();
                 }
             }
-            let interval = if is_one_of_many { DETAILS_INTERVAL } else { PROBE_INTERVAL };
+            let interval =
+                if self.has_many_keyspaces() { DETAILS_INTERVAL } else { PROBE_INTERVAL };
             biased_select! {
                 () = finishing => {},
                 () = self.hurry.notified() => {},
@@ -499,14 +414,16 @@ impl Follower<'_> {
                     self.hurry.notify_one();
                     delay = RETRY_INTERVAL;
                 }
-                // The previous base still serves, so the changes must not be interrupted.
-                Err(Stop::Failed(why))
-                    if !self.shared.options.once && self.get(|it| it.base.is_some()) =>
-                {
-                    let name = &self.name;
-                    self.shared.log(&format!("warning: keyspace {name}: no new base: {why}"));
+                // The changes go on meanwhile.
+                Err(Stop::Failed(why)) if !self.shared.options.once => {
+                    if self.get(|progress| progress.base.is_some()) {
+                        let name = &self.name;
+                        self.shared.log(&format!("warning: keyspace {name}: no new base: {why}"));
+                    } else {
+                        self.shared.journal(|journal, _| journal.fail(self.id, &why));
+                    }
                     self.shared.sleep(delay).await;
-                    delay = (delay * 2).min(Duration::from_secs(600));
+                    delay = (delay * 2).min(BASE_RETRY_INTERVAL_MAX);
                     self.update(|progress| progress.is_taking_base = false);
                 }
                 Err(stop) => return Err(stop),
@@ -535,41 +452,6 @@ impl Follower<'_> {
         shared.location.upload_base(&name, &file).await?;
         self.update(|progress| progress.head = progress.head.max(base.revision));
         Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
-    }
-
-    async fn anchor(&self) -> Result<Infallible, Stop> {
-        let clock = &*self.shared.clock;
-        loop {
-            self.wait(|progress| {
-                let is_outdated = |anchor: Anchor| {
-                    // Servers refuse to hash their compact revision once it is no longer the newest.
-                    let is_unusable = anchor.revision <= anchor.compact_revision;
-                    progress.revision - anchor.revision
-                        > if is_unusable { 0 } else { ANCHOR_REVISIONS }
-                };
-                let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
-                is_due && progress.revision >= progress.head
-            })
-            .await;
-            let permit = self.shared.proofs.acquire().await;
-            let (began, (revision, digest)) =
-                (clock.now(), self.get(|it| (it.revision, it.digest)));
-            // Without an anchor the next reconnect takes a base; nothing is lost.
-            let hash = self.source.hash(revision).await.ok().flatten();
-            drop(permit);
-            self.update(|progress| {
-                if let Some((hash, compact_revision)) = hash {
-                    progress.anchor = Some(Anchor { revision, compact_revision, hash, digest });
-                }
-                progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
-            });
-            self.hurry.notify_one();
-            // The hash reads the whole keyspace: keep its share of the server's time small.
-            let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
-            let rest =
-                if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };
-            self.shared.sleep(pause + rest).await;
-        }
     }
 }
 

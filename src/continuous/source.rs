@@ -278,6 +278,17 @@ impl Source {
         Ok(None)
     }
 
+    /// With etcd's API: whether everything before `revision` has been compacted.
+    pub async fn is_oldest(&self, revision: i64) -> Result<bool, Status> {
+        if self.protocol != Protocol::Etcd || revision <= 1 {
+            return Ok(false);
+        }
+        match self.range(ALL_KEYS, revision - 1).await {
+            Err(status) if is_compacted(&status) => Ok(true),
+            answer => answer.map(|_| false),
+        }
+    }
+
     /// Whether the keyspace shows that the put `expected` (see `state::witness`) never happened in it.
     pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd && self.id != DEFAULT {

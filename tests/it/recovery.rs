@@ -65,6 +65,7 @@ fn continuous_backups_are_whole_or_refused() {
         kill $pid; wait $pid || true; restored early.db --data-dir three; server three
         for n in 1 2 3 4 5 6 7 8 9; do etcdctl put new$n x; done; follow; etcdctl put new10 x; follow
         quorateutl backup list kept; test $(ls kept | wc -l) = 2
+        refused restored kept --data-dir four; grep "2 histories" refusal; rm -r $(ls -d kept/* | head -1)
         # Users come along, whenever they were made, and are asked for.
         etcdctl user add root:pw; etcdctl user grant-role root root; etcdctl auth enable
         export ETCDCTL_USER=root:pw
@@ -73,6 +74,7 @@ fn continuous_backups_are_whole_or_refused() {
         etcdctl get new1 | grep x; etcdctl get new10 | grep x
         refused env -u ETCDCTL_USER etcdctl get secret; grep "user name is empty" refusal
         # What is missing is said to be.
+        follow; rm -r $(ls -d kept/* | head -1)
         etcdctl put later 1; follow; etcdctl put later 2; follow; etcdctl put later 3; follow
         refused restored kept --data-dir five --to-revision 999999; grep "is not in the backup" refusal
         refused restored early.db --data-dir five --to-revision 2; grep "need a continuous" refusal

@@ -33,6 +33,7 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Of a page; metrics of many keyspaces are long.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 /// Between two attempts to reach a member that does not answer yet.
 pub const RETRY: Duration = Duration::from_millis(200);
 
@@ -357,6 +358,8 @@ impl Connection {
         let made = Endpoint::from_shared(format!("http://{}", url.host()));
         let made = made
             .map_err(|error| error.to_string())?
+            // Streams that are not read for a while must not use up the window of the others.
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .http2_keep_alive_interval(self.keepalive_time)
             .keep_alive_timeout(self.keepalive_timeout);
         // None at all is as long as the command may take.

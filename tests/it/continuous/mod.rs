@@ -140,7 +140,7 @@ const HISTORIES: &str = r#"
     up one; once; ctl put b old; ctl put last same; once; down
     up one; ctl put c 1; once; histories 1; test "$(count '*.base.gz')" = 1; down
     up image; ctl put b new; ctl put last same; ctl put c 1; ctl put d 1; once; histories 2; down
-    up anew; for key in v w x y z; do ctl put $key 1; done; once; histories 3; down
+    up fresh; for key in v w x y z; do ctl put $key 1; done; once; histories 3; down
 
     set -- $(ls kept)
     refused "$1" restore mixed; grep $3 refusal; test ! -e mixed
@@ -304,6 +304,19 @@ fn etcd_is_followed_without_writing_to_its_log() {
         restore two; up two; test "$(keys) $(ctl user list)" = "k ann"; has "TTL(900s)" ctl lease timetolive $lease
     "#;
     script("continuous-etcd", "127.3.71", &format!("server={}\n{commands}", etcd.display()));
+}
+
+#[test]
+fn many_idle_keyspaces_are_followed() {
+    let commands = r#"
+        up one --unsafe-no-fsync; follow
+        for n in $(seq 70); do curl -sf -d "{\"name\":\"k$n\"}" http://$net.1:2379/v3/keyspace/create >/dev/null; done
+        covered; ctl --keyspace k7 put k 1; lease=$(ctl --keyspace k8 lease grant 900 | cut -d' ' -f2); covered
+        kill -9 $follower; down; restore two --to-time $mark; up two
+        test "$(value --keyspace k7 k) $(ctl keyspace list | wc -l)" = "1 70"
+        has $lease ctl --keyspace k8 lease list
+    "#;
+    script("continuous-many", "127.3.73", commands);
 }
 
 #[test]

@@ -1,0 +1,159 @@
+//! Whether a server continues the history that the backup has of a keyspace, and the anchor that lets the next
+//! connection prove it.
+
+use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, SILENCE, Stop};
+use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
+use crate::continuous::source::{Probe, Protocol, Watch};
+use crate::io::yield_now;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Revisions after which the anchor is renewed. A proof reads those after the anchor again.
+const ANCHOR_REVISIONS: i64 = 100_000;
+
+impl Follower<'_> {
+    pub(super) fn diverged(&self, evidence: &str, stored: &KeyspaceState) -> Stop {
+        let (name, revision) = (&self.name, stored.revision);
+        Stop::Diverged(format!(
+            "keyspace {name} does not continue the backup's revision {revision}: {evidence}"
+        ))
+    }
+
+    pub(super) fn check_identity(&self, probe: &Probe) -> Result<(), Stop> {
+        self.shared.journal(|journal, _| {
+            if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
+                return Err(Stop::Failed(
+                    "the endpoint now belongs to another cluster".to_string(),
+                ));
+            }
+            let (known, found) = (&journal.state.members, &probe.members);
+            if !known.is_empty() && !found.is_empty() && !found.iter().any(|it| known.contains(it))
+            {
+                return Err(Stop::Diverged("all members have new data directories".to_string()));
+            }
+            Ok(())
+        })
+    }
+
+    /// Continues the stored chain if the server provably has the same history: the same hash at the anchor, and
+    /// the same revisions after it. `None` if that can be neither proven nor disproven.
+    pub(super) async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
+        let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
+        let mut watch = self.source.watch(anchor.revision + 1).await?;
+        match self.source.hash(anchor.revision).await? {
+            Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
+            // A compaction changes the hash. etcd may also answer with one that it cached before a compaction.
+            Some((_, compacted))
+                if compacted > anchor.compact_revision
+                    || compacted < anchor.compact_revision
+                        && self.source.protocol == Protocol::Etcd =>
+            {
+                return Ok(None);
+            }
+            Some(_) => return Err(self.diverged("its history has another hash", stored)),
+            None => return Ok(None),
+        }
+        let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
+        while revision < stored.revision {
+            let Some(batch) = self.source.client.within_time(SILENCE, watch.next()).await? else {
+                return Ok(None);
+            };
+            for (next, events) in batch {
+                if revision == stored.revision {
+                    newer.push((next, events));
+                } else if next == revision + 1 {
+                    digest = digest.wrapping_add(Change { events, ..Change::default() }.digest());
+                    revision = next;
+                } else {
+                    return Ok(None);
+                }
+            }
+            yield_now().await;
+        }
+        if digest != stored.digest {
+            return Err(self.diverged("its last revisions have other changes", stored));
+        }
+        self.update(|progress| {
+            (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
+            (progress.base, progress.anchor) = (Some(base), Some(anchor));
+            progress.compact_revision = anchor.compact_revision;
+            progress.base_users_version = stored.users.version;
+            progress.leases = Arc::new(stored.leases.clone());
+        });
+        self.record(newer).await?;
+        Ok(Some(watch))
+    }
+
+    /// Begins a chain after `head`. Nothing recorded earlier is ever combined with it.
+    pub(super) async fn begin_chain(
+        &self,
+        stored: &KeyspaceState,
+        head: i64,
+    ) -> Result<Watch, Stop> {
+        let watch = self.source.watch(head + 1).await?;
+        if let Some(witness) = &stored.witness
+            && self.source.contradicts(witness).await?
+        {
+            return Err(self.diverged("it lacks a write that the backup has", stored));
+        }
+        if stored.base.is_some() {
+            self.shared.log(&format!(
+                "keyspace {}: cannot prove that the cluster continues revision {}, usually because of a \
+                 compaction; taking a new base",
+                self.name, stored.revision
+            ));
+        }
+        self.shared.journal(|journal, now| {
+            if let Some(liveness) = journal.liveness.get_mut(&self.id) {
+                liveness.problem.get_or_insert_with(|| "its base is being taken".to_string());
+            }
+            if stored.base.is_some() {
+                journal.stall_one(self.id, now);
+            }
+        });
+        self.update(|progress| {
+            (progress.chain, progress.revision) = (self.shared.entropy.u64(), head);
+            progress.is_anchor_due = true;
+        });
+        Ok(watch)
+    }
+
+    pub(super) async fn anchor(&self) -> Result<Infallible, Stop> {
+        let clock = &*self.shared.clock;
+        loop {
+            self.wait(|progress| {
+                let is_outdated = |anchor: Anchor| {
+                    // Servers refuse to hash their compact revision once it is no longer the newest.
+                    let is_unusable = anchor.revision <= progress.compact_revision;
+                    progress.revision - anchor.revision
+                        > if is_unusable { 0 } else { ANCHOR_REVISIONS }
+                };
+                let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
+                is_due && progress.revision >= progress.head
+            })
+            .await;
+            let permit = self.shared.proofs.acquire().await;
+            let (began, (revision, digest)) =
+                (clock.now(), self.get(|it| (it.revision, it.digest)));
+            // Without an anchor the next reconnect takes a base; nothing is lost.
+            let hash = self.source.hash(revision).await.ok().flatten();
+            drop(permit);
+            // The hash that etcd has cached for its compact revision names the compaction before that one.
+            let is_oldest = self.source.is_oldest(revision).await?;
+            self.update(|progress| {
+                if let Some((hash, compact_revision)) = hash {
+                    progress.compact_revision = if is_oldest { revision } else { compact_revision };
+                    progress.anchor = Some(Anchor { revision, compact_revision, hash, digest });
+                }
+                progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
+            });
+            self.hurry.notify_one();
+            // The hash reads the whole keyspace: keep its share of the server's time small.
+            let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
+            let rest =
+                if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };
+            self.shared.sleep(pause + rest).await;
+        }
+    }
+}
