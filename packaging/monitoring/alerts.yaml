@@ -117,3 +117,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "The backup is {{ $value | humanizeDuration }} behind" }
+      - alert: QuorateBackupIncomplete
+        expr: quorate_backup_keyspace_followed == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "Keyspace {{ $labels.keyspace }} is not being backed up" }

@@ -20,6 +20,8 @@ tests:
       - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="d"}', values: '0x9 stale' }
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="store"}', values: '0x30' }
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="wal"}', values: '0x10 1x20' }
+      - { series: 'quorate_backup_keyspace_followed{keyspace="default"}', values: '1x30' }
+      - { series: 'quorate_backup_keyspace_followed{keyspace="shop"}', values: '1x5 0x25' }
       - { series: 'quorate_backup_lag_seconds', values: '2x30' }
       - { series: 'quorate_backup_alive_timestamp_seconds', values: '0x30' }
       - { series: 'etcd_server_has_leader{job="quorate",instance="a"}', values: '1x20 0x10' }
@@ -86,6 +88,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations: { summary: "The backup is 20m 0s behind" }
+      - eval_time: 20m
+        alertname: QuorateBackupIncomplete
+        exp_alerts:
+          - exp_labels: { keyspace: shop, severity: warning }
+            exp_annotations: { summary: "Keyspace shop is not being backed up" }
   # Nobody is left to say anything.
   - interval: 1m
     input_series:
