@@ -82,7 +82,7 @@ impl World {
                 Some(LogJob::Write(_)) => Moment::LogWrite,
                 Some(LogJob::Sync(_)) => Moment::LogSync,
                 Some(LogJob::Read(_)) => Moment::LogRead,
-                None => Moment::LogUpkeep,
+                Some(LogJob::Measure { .. }) | None => Moment::LogUpkeep,
             },
             Work::State => match live.member.state.next(now_ms) {
                 Some(StateStep::Job(_)) => Moment::Apply,
@@ -134,7 +134,7 @@ impl World {
                     self.judges.safety.on_write(node, &records);
                 }
             }
-            Some(LogJob::Sync(_) | LogJob::Read(_)) => {}
+            Some(LogJob::Sync(_) | LogJob::Read(_) | LogJob::Measure { .. }) => {}
         }
         let told = match self.live(m).member.log.step() {
             Ok(told) => told,
@@ -298,6 +298,10 @@ impl World {
             Told::News(news) => {
                 self.report.coverage.reached(news.name());
                 self.note(|| format!("{m} tells {news:?}"));
+            }
+            Told::Disk(report) => self.disk_reported(m, report),
+            Told::SnapshotTooLarge(group) => {
+                self.note(|| format!("{m} has no room for group {group}"))
             }
             Told::Note(group, note) => self.noted(m, *group, note)?,
             Told::Compacts(group, progress) => self.compacts(m, *group, progress)?,

@@ -161,8 +161,8 @@ impl Live {
         core.deleted_grace_ms = plan.deleted_grace_us() / 1000;
         core.auto_compaction = crate::ages::retention(plan);
         core.quota_bytes = plan.quota_bytes;
-        // A disk that fills up is met by those that write to it.
-        core.disk_reserve_bytes = 0;
+        // Without a reserve, a member notices a full disk only when a reservation fails.
+        core.disk_reserve_bytes = (plan.seed % 2) * 4 * plan.segment_bytes;
         let groups = (1..=plan.groups).map(GroupId).collect();
         let founding = birth.origin.founding(groups);
         let config = tuned(plan, BootConfig::new("/data", core, founding));

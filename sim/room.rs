@@ -3,7 +3,7 @@
 //! While a seed goes on, what a member's trees hold keeps to the quota, and only what adds something
 //! is refused for it (`history::answers`). At its end, when all is calm, everything is deleted and
 //! compacted and the members are defragmented: then the alarms must end by themselves and writes
-//! must pass.
+//! must pass. Seeds with full disks first do the same on disks that another program has filled.
 
 use crate::faults::Fault;
 use crate::history::Call;
@@ -58,8 +58,49 @@ impl World {
         Ok(())
     }
 
+    /// One disk is filled, then all. Puts, a deletion of everything and a compaction may be refused, but end no
+    /// member (`stop_for_space`). Once there is room again, the alarms end and puts are accepted.
+    fn survives_full_disks(&mut self) -> Checked {
+        let is_corrupt = self.judges.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt);
+        if !self.plan.on(Fault::NoSpace) || self.plan.auth.on || is_corrupt {
+            return Ok(());
+        }
+        let (group, bound_us) = (GroupId::ROOT, self.bound_us());
+        let for_us = 4 * self.plan.timeout_us + 6 * self.plan.election_us();
+        let first = self.plan.seed as usize % self.slots.len();
+        self.fill_disk(first, 0, for_us);
+        let key = Bytes::from_static(b"room");
+        let value = Bytes::from(format!("full-{}", self.now_us));
+        self.ask_patiently(group, Command::Put(PutRequest { key, value, ..Default::default() }))?;
+        self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        for m in 0..self.slots.len() {
+            self.fill_disk(m, 0, for_us);
+        }
+        let until_us = self.now_us + for_us;
+        self.delete_everything(group)?;
+        self.run_until(until_us + 2 * SECOND)?;
+        self.settle()?;
+        // A quota may still be met.
+        if self.plan.quota_bytes == 0 {
+            self.alarms_end(group, bound_us)?;
+            self.lets_in(group, bound_us)?;
+        }
+        self.settle()
+    }
+
+    fn delete_everything(&mut self, group: GroupId) -> Checked {
+        let range = KeyRange::new(vec![0], vec![0]);
+        self.ask_patiently(
+            group,
+            Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false }),
+        )?;
+        let revision = self.judges.history.model(group).revision();
+        self.ask_patiently(group, Command::Compact(CompactRequest { revision, physical: true }))
+    }
+
     /// What an operator does about a quota that is met, and what must come of it.
     pub fn make_room(&mut self) -> Checked {
+        self.survives_full_disks()?;
         // Where users count not everybody may delete everything.
         if self.plan.quota_bytes == 0 || self.plan.auth.on {
             return Ok(());
@@ -69,14 +110,7 @@ impl World {
         let groups: Vec<GroupId> =
             self.groups().into_iter().filter(|group| !corrupt(self, *group)).collect();
         for &group in &groups {
-            let range = KeyRange::new(vec![0], vec![0]);
-            self.ask_patiently(
-                group,
-                Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false }),
-            )?;
-            let revision = self.judges.history.model(group).revision();
-            let compact = CompactRequest { revision, physical: true };
-            self.ask_patiently(group, Command::Compact(compact))?;
+            self.delete_everything(group)?;
         }
         for m in 0..self.slots.len() {
             self.defragment(m);

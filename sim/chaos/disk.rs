@@ -1,13 +1,12 @@
 //! Disks: power failures, errors, slowness.
 
 use crate::faults::{Act, Fault};
-use crate::safety::Checked;
+use crate::safety::{Checked, ensure};
 use crate::world::{Event, World};
 use quorate::io::MemDisk;
 use quorate::io::mem_disk::{CrashMode, CrashPlan, Fault as DiskFault, FaultKind, FaultOp};
+use quorate::node::full_disk::DiskReport;
 use quorate::types::StorageError;
-
-const ENOSPC: i32 = 28;
 
 impl World {
     /// Something is to go wrong on a disk, unless something is already.
@@ -52,18 +51,20 @@ impl World {
             FaultOp::Create | FaultOp::Write | FaultOp::Sync | FaultOp::SetLen | FaultOp::Allocate
         );
         let full = may_fill && (draw >> 8).is_multiple_of(3);
+        self.judges.history.full_disk |= full;
         let kind = if full { FaultKind::NoSpace } else { FaultKind::Io };
         let fault = DiskFault::nth(op, kind, 1 + (draw >> 16) % often);
         self.sabotage(m, Fault::IoError, down_us, |disk| disk.inject(fault));
     }
 
     /// The disk of one member fills up but for `slack` bytes, and is emptied later.
-    pub(super) fn fill_disk(&mut self, member: usize, slack: u64, for_us: u64) {
+    pub fn fill_disk(&mut self, member: usize, slack: u64, for_us: u64) {
         let until_us = self.now_us + for_us;
         let slot = &mut self.slots[member];
         if slot.live.is_some() && slot.full_until_us == 0 && !slot.wiped {
             slot.full_until_us = until_us;
             slot.disk.set_capacity(Some(slot.disk.used_bytes() + slack));
+            self.judges.history.full_disk = true;
             self.report.faults.fired(Fault::NoSpace);
             self.at(until_us, Event::Act { act: Act::SpaceBack { member } });
         }
@@ -79,14 +80,24 @@ impl World {
 
     /// Whether the member has met its full disk.
     pub fn is_full(&self, m: usize, error: &StorageError) -> bool {
-        let slot = &self.slots[m];
-        slot.full_until_us > 0
-            && matches!(error, StorageError::Io { source, .. }
-                if source.raw_os_error() == Some(ENOSPC))
+        self.slots[m].full_until_us > 0 && error.is_no_space()
     }
 
-    /// No room: the member stops, and is started again when there is some.
+    pub fn disk_reported(&mut self, m: usize, report: &DiskReport) {
+        if report.is_full() {
+            self.report.faults.mattered(Fault::NoSpace);
+            self.note(|| format!("{m}: {report}"));
+        }
+    }
+
+    /// A full disk may refuse a start, which is repeated when there is room. It never ends a running member,
+    /// unless an injected fault fails a write whose space was reserved.
     pub fn stop_for_space(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
+        ensure!(
+            doing == "boot" || self.slots[m].sabotaged.is_some(),
+            "storage-error",
+            "a full disk ends member {m}, {doing}: {error}"
+        );
         self.report.faults.mattered(Fault::NoSpace);
         self.note(|| format!("{m} stops while at {doing}: {error}"));
         let until_us = self.slots[m].full_until_us;

@@ -13,10 +13,10 @@ impl Keyspace {
         open: &Open,
         error: &ApiError,
         never: bool,
-        quota: bool,
+        (quota, full_disk): (bool, bool),
     ) -> Checked {
         let alarm = match error {
-            ApiError::NoSpace if !quota => Some(AlarmKind::NoSpace),
+            ApiError::NoSpace if !quota && !full_disk => Some(AlarmKind::NoSpace),
             ApiError::Corrupt => Some(AlarmKind::Corrupt),
             _ => None,
         };
@@ -28,8 +28,9 @@ impl Keyspace {
             open.call
         );
         if let Call::Write(command) = &open.call {
+            let is_for_space = matches!(error, ApiError::NoSpace | ApiError::DeleteTooLarge { .. });
             ensure!(
-                *error != ApiError::NoSpace || quota_cost(command) > 0,
+                !is_for_space || full_disk || quota_cost(command) > 0,
                 "refused-for-space",
                 "group {}: {command:?} adds nothing and is refused for want of room",
                 open.group

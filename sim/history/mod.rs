@@ -165,6 +165,8 @@ pub struct History {
     silent: BTreeSet<GroupId>,
     /// Seeds with a quota may refuse writes for space before any alarm is in the log.
     pub quota: bool,
+    /// A disk has been full: its member may refuse any write for space, with or without an alarm.
+    pub full_disk: bool,
     /// For the search for an order, in seeds that get one.
     record: Option<Record>,
     grace_us: u64,
@@ -349,7 +351,7 @@ impl History {
         }
         if let Answer::Failed { error, never } = &answer {
             self.failed += 1;
-            let quota = self.quota;
+            let quota = (self.quota, self.full_disk);
             let keyspace = self.groups.get_mut(&open.group).expect("a known group");
             return keyspace.failed(&open, error, *never, quota);
         }

@@ -502,7 +502,7 @@ impl World {
         let Some(live) = self.slots[m].live.as_mut() else { return };
         let Engine { log, state, store, .. } = &live.member;
         let log_us = match log.next() {
-            Some(LogJob::Write(_) | LogJob::Read(_)) => Some(write_us),
+            Some(LogJob::Write(_) | LogJob::Read(_) | LogJob::Measure { .. }) => Some(write_us),
             Some(LogJob::Sync(_)) => Some(sync_us),
             None => log.needs_upkeep().then_some(sync_us),
         };

@@ -112,6 +112,7 @@ impl World {
                 Some(LogJob::Write(batch)) => words::records(&batch.batch.records),
                 Some(LogJob::Sync(id)) => format!("sync batch {}", id.0),
                 Some(LogJob::Read(r)) => format!("read g{} {}..{}", r.group, r.from, r.to),
+                Some(LogJob::Measure { .. }) => "measure free space".to_owned(),
                 None => "upkeep".to_owned(),
             },
             Work::State => match state.next(self.slots[m].now_ms(self.now_us)) {

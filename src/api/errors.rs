@@ -9,17 +9,17 @@ use crate::types::ApiError;
 use tonic::{Code, Status};
 
 macro_rules! table {
-    ($($(#[doc = $note:literal])* $error:ident => $code:ident, $text:literal;)*) => {
+    ($($(#[doc = $note:literal])* $error:ident $({ $($field:tt)* })? => $code:ident, $text:literal;)*) => {
         /// The code and text of one refusal.
         pub fn row(error: &ApiError) -> (Code, &'static str) {
             match error {
-                $(ApiError::$error => (Code::$code, $text),)*
+                $(ApiError::$error { .. } => (Code::$code, $text),)*
             }
         }
 
         /// Every refusal there is, for tests that go through the table.
         #[cfg(any(test, feature = "inside"))]
-        pub const ALL: &[ApiError] = &[$(ApiError::$error),*];
+        pub const ALL: &[ApiError] = &[$(ApiError::$error $({ $($field)* })?),*];
     };
 }
 
@@ -97,6 +97,8 @@ table! {
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached";
     KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace was made to be on every member";
     BadCopies => FailedPrecondition, "quorate: a keyspace has 1 to 7 copies, each on a voting member that can take it";
+    /// The status adds what to do.
+    DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: this is about the cluster's members: ask in the default keyspace";
     /// Not in etcd's table, so Unknown, in the words of its auth package.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";
@@ -106,7 +108,19 @@ table! {
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Status {
         let (code, text) = row(&error);
-        Status::new(code, text)
+        match error {
+            ApiError::DeleteTooLarge { keys_max: 0 } => Status::new(
+                code,
+                format!("{text}: compact at the current revision, then try again"),
+            ),
+            ApiError::DeleteTooLarge { keys_max } => Status::new(
+                code,
+                format!(
+                    "{text}: delete at most {keys_max} keys at a time, and compact after each batch"
+                ),
+            ),
+            _ => Status::new(code, text),
+        }
     }
 }
 

@@ -79,6 +79,8 @@ impl Maintenance for MaintenanceService {
         }
         let view = self.node.view();
         errors.extend(view.alarms(None).iter().map(alarm_text));
+        let disk = self.node.disk_report();
+        errors.extend(disk.is_full().then(|| format!("quorate: {disk}")));
         Ok(Response::new(pb::StatusResponse {
             header: Some(header(&self.node, view.revision())),
             version: ETCD_VERSION.to_string(),

@@ -83,6 +83,8 @@ pub(super) struct Space {
     next: u64,
     /// While the file is being packed: from this page on it is to become empty.
     packed: Option<u64>,
+    /// The disk is short of space: every hole is used before the file grows.
+    tight: bool,
     /// What each checkpoint freed and is still held: (checkpoint, extents), oldest first.
     deferred: VecDeque<(u64, Vec<(u64, u32)>)>,
     chunks: Vec<Option<PageRef>>,
@@ -113,6 +115,7 @@ impl Space {
             free: 0,
             next: META_PAGES,
             packed: None,
+            tight: false,
             deferred: VecDeque::new(),
             chunks: Vec::new(),
             index: None,
@@ -184,15 +187,48 @@ impl Space {
             self.pages = start + want;
         }
         self.free -= want;
-        self.next = start + want;
+        // A long extent may have skipped holes that the next nodes fit into.
+        if !self.tight || want <= 2 {
+            self.next = start + want;
+        }
         start
+    }
+
+    /// Returns the previous setting.
+    pub fn set_tight(&mut self, tight: bool) -> bool {
+        std::mem::replace(&mut self.tight, tight)
+    }
+
+    /// The length of the file in pages after extents of these sizes have been allocated in this order.
+    pub fn forecast(&self, extents: impl Iterator<Item = u32>) -> u64 {
+        let mut copy = Space {
+            source: None,
+            used: self.used.clone(),
+            held: self.held.clone(),
+            loose: Bits::default(),
+            deferred: VecDeque::new(),
+            chunks: Vec::new(),
+            dirty: BTreeSet::new(),
+            ..*self
+        };
+        extents.for_each(|pages| _ = copy.allocate(pages));
+        copy.pages
+    }
+
+    /// Pages that are free, and held pages that no view needs (`oldest` as in `release`). `None` until the map is read.
+    pub fn reusable(&self, oldest: u64) -> Option<(u64, u64)> {
+        let unpinned = self.deferred.iter().take_while(|(freed_by, _)| *freed_by <= oldest);
+        let releasable = unpinned.flat_map(|(_, extents)| extents).map(|it| u64::from(it.1));
+        self.source.is_none().then(|| (self.free, releasable.sum()))
     }
 
     fn find(&self, want: u64) -> u64 {
         if self.run_at(self.next, want) == want {
             return self.next;
         }
-        let any = self.packed.is_some() || self.free > (self.pages / 4).min(HOLES_PAGES_MAX);
+        let any = self.tight
+            || self.packed.is_some()
+            || self.free > (self.pages / 4).min(HOLES_PAGES_MAX);
         let hole = if any { want } else { want.max(HOLE_PAGES_MIN) };
         let mut page = self.next;
         while page < self.pages {

@@ -148,6 +148,17 @@ impl CheckpointJob {
         }
     }
 
+    /// Skips to the meta page, which gets the contents of the newest one.
+    pub(super) fn repeating(mut self) -> CheckpointJob {
+        let state = self.store.0.state();
+        let meta = Meta { checkpoint: self.checkpoint, ..state.meta.clone() };
+        self.catalogue.root = state.catalogue.root.clone();
+        drop(state);
+        self.in_use_before = meta.used as i64;
+        self.phase = Phase::WriteMeta(meta);
+        self
+    }
+
     /// Finds what has changed. Part of the job, not of `begin_checkpoint`: with thousands of
     /// trees it takes milliseconds that the caller does not have.
     fn compare(&mut self, store: &StoreInner) -> Phase {
@@ -301,8 +312,13 @@ impl CheckpointJob {
                 Ok((Phase::Trim, true))
             }
             Phase::Trim => {
+                let mut reserved = store.reserved();
+                reserved.checkpoint = Vec::new();
                 let mut space = store.space();
-                if let Some(pages) = space.trim() {
+                // A loader's reservation may lie in the free tail.
+                if reserved.load.is_empty()
+                    && let Some(pages) = space.trim()
+                {
                     // Under the lock: a loader must not get pages that are being cut off.
                     store.note_length(pages);
                     store.pager.file.set_len(pages * PAGE_BYTES as u64)?;

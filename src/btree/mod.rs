@@ -90,7 +90,7 @@
 //! `page` (bytes of a node), `node` (nodes in memory), `lookup`, `insert`, `delete`, `cursor` (one
 //! tree), `tree` (writer and views), `cache`, `pager` (from references to nodes), `meta`,
 //! `catalogue`, `allocator`, `epoch`, `writer`, `checkpoint` (the file), `bulk`, `buffered`, `relocate`,
-//! `verify`, `store` (the door).
+//! `reserve`, `verify`, `store` (the door).
 //!
 //! WHY NOT ...
 //!
@@ -121,6 +121,7 @@ mod pack;
 mod page;
 mod pager;
 mod relocate;
+mod reserve;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -138,6 +139,7 @@ pub use harness::{fuzz_input, fuzz_open};
 pub use lookup::Finder;
 pub use meta::{FORMAT, StoreIdentity, format_of};
 pub use node::Item;
+pub use reserve::Reusable;
 pub use store::{Sizes, Store, StoreOptions};
 pub use tree::{Tree, TreeKind, View};
 pub use verify::{Problem, VerifyReport};

@@ -10,6 +10,7 @@ use super::meta::{META_PAGES, Meta, StoreIdentity};
 use super::node::{Child, Counters, Root, Shape};
 use super::page::PAGE_BYTES;
 use super::pager::Pager;
+use super::reserve::Reserved;
 use super::tree::{Tree, TreeKind, View};
 use super::verify::{self, VerifyReport};
 use crate::io::{Disk, File, OpenMode};
@@ -55,6 +56,7 @@ pub struct Store(pub(super) Arc<StoreInner>);
 pub(super) struct StoreInner {
     pub disk: Arc<dyn Disk>,
     pub pager: Pager,
+    pub reserved: Mutex<Reserved>,
     pub space: Mutex<Space>,
     pub epochs: Epochs,
     pub state: Mutex<State>,
@@ -218,6 +220,7 @@ impl Store {
             pager,
             epochs: Epochs::new(newest.checkpoint),
             in_use: AtomicI64::new(newest.used as i64),
+            reserved: Mutex::default(),
             space: Mutex::new(Space::unread(newest, older, pages)),
             state: Mutex::new(state),
             busy: AtomicBool::new(false),
@@ -332,6 +335,12 @@ impl Store {
         CheckpointJob::new(self.clone(), trees, metas)
     }
 
+    /// Begins a checkpoint that repeats the newest one. It writes only a meta page, so it needs no space. Afterwards
+    /// the pages that only the older checkpoint used are free.
+    pub fn begin_empty_checkpoint(&self) -> CheckpointJob {
+        self.begin_checkpoint_of(BTreeSet::new(), Vec::new(), BTreeMap::new()).repeating()
+    }
+
     /// Packs the file: until this is called with `None`, checkpoints use every hole, bring what the
     /// store itself keeps beyond `offset` in front of it, and cut off whatever is free at the end.
     /// The trees' writers have to do their part (`Tree::relocate`).
@@ -370,7 +379,7 @@ impl Store {
 }
 
 /// Where `StoreInner::note_doubt` leaves its note: an empty file.
-fn doubt_path(path: &Path) -> PathBuf {
+pub(super) fn doubt_path(path: &Path) -> PathBuf {
     let mut note = path.as_os_str().to_owned();
     note.push(".unsynced");
     PathBuf::from(note)
@@ -383,7 +392,10 @@ fn note_doubt(disk: &Arc<dyn Disk>, path: &Path) {
 }
 
 /// The valid metas, the newest first.
-fn read_metas(file: &dyn File, pages: u64) -> Result<(Meta, Option<Meta>), StorageError> {
+pub(super) fn read_metas(
+    file: &dyn File,
+    pages: u64,
+) -> Result<(Meta, Option<Meta>), StorageError> {
     let mut valid: Vec<Meta> = Vec::new();
     let mut wrong = Vec::new();
     for page in 0..META_PAGES {

@@ -106,6 +106,10 @@ pub trait File: Send + Sync + Debug {
     /// space; the file becomes at least `len` long, new bytes read as zeros. "No space" does not
     /// poison.
     fn allocate(&self, len: u64) -> Result<(), StorageError>;
+    /// As `allocate`, for `len` bytes from `offset` on, where the blocks before `offset` are known to be there.
+    fn allocate_range(&self, offset: u64, len: u64) -> Result<(), StorageError> {
+        self.allocate(offset + len)
+    }
     /// Waits until everything written through this handle, and the length, is durable
     /// (fdatasync). An error poisons the handle.
     fn sync_data(&self) -> Result<(), StorageError>;

@@ -232,17 +232,27 @@ impl File for OsFile {
     }
 
     fn allocate(&self, len: u64) -> Result<(), StorageError> {
+        self.allocate_range(0, len)
+    }
+
+    fn allocate_range(&self, offset: u64, len: u64) -> Result<(), StorageError> {
         self.check()?;
         if len == 0 {
             return Ok(());
         }
         loop {
-            match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
+            match rustix::fs::fallocate(
+                &self.file,
+                rustix::fs::FallocateFlags::empty(),
+                offset,
+                len,
+            ) {
                 Ok(()) => return Ok(()),
                 Err(rustix::io::Errno::INTR) => {}
                 // A file system without reservations: the length is all that it can promise.
                 Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
-                    return if self.len()? < len { self.set_len(len) } else { Ok(()) };
+                    let end = offset + len;
+                    return if self.len()? < end { self.set_len(end) } else { Ok(()) };
                 }
                 Err(e) => return Err(self.poison_unless_full("allocate", e.into())),
             }

@@ -68,6 +68,9 @@ impl File for UnsyncedFile {
     fn allocate(&self, len: u64) -> Result<(), StorageError> {
         self.0.allocate(len)
     }
+    fn allocate_range(&self, offset: u64, len: u64) -> Result<(), StorageError> {
+        self.0.allocate_range(offset, len)
+    }
     fn sync_data(&self) -> Result<(), StorageError> {
         Ok(())
     }

@@ -15,6 +15,7 @@ use super::defragment::Defragmentation;
 use super::meta::GroupMeta;
 use super::root::{ROOT_TREE, RootState};
 use super::snapshots::{InstallReady, Pin};
+use super::space::Space;
 use super::unused::Unused;
 use crate::btree::{Store, Tree, TreeKind};
 use crate::codec::command::decode_proposal;
@@ -80,7 +81,7 @@ pub struct Pressure {
     pub in_use_bytes: u64,
     pub dirty_bytes: u64,
     pub cache_bytes: u64,
-    /// What the disk still has, as last looked at.
+    /// What the store can still use, as last looked at: the disk's free space, free pages and the reserve file.
     pub free_bytes: u64,
 }
 
@@ -162,6 +163,7 @@ pub struct Applier {
     pub(super) packed_bytes: u64,
     /// What the disk had left when it was last asked, and how much had been applied then.
     pub(super) free_bytes: u64,
+    pub(super) space: Space,
     pub(super) asked_at_bytes: u64,
     pub(super) applied_bytes: u64,
     /// Installed states that no checkpoint holds yet.
@@ -186,9 +188,12 @@ impl Applier {
         cache_bytes_max: u64,
     ) -> Result<Applier, StorageError> {
         let mut groups = BTreeMap::new();
+        let mut space = Space::default();
+        space.reserve_file_bytes = store.reserve_file_bytes();
         for (group, bytes) in store.group_metas() {
             let meta = GroupMeta::decode(&bytes, &path)?;
             let keyspace = Keyspace::open(group, &store)?;
+            space.set_expiry_cost(group, keyspace.expiry_cost());
             groups.insert(group, GroupState::new(keyspace, meta));
         }
         let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
@@ -213,6 +218,7 @@ impl Applier {
             defragmentation: None,
             packed_bytes: 0,
             free_bytes: u64::MAX,
+            space,
             asked_at_bytes: 0,
             applied_bytes: 0,
             owed: Vec::new(),
@@ -308,6 +314,7 @@ impl Applier {
             self.applied_bytes += entry.cost() as u64;
             self.unsaved_entries += 1;
         }
+        self.space.set_expiry_cost(group, state.keyspace.expiry_cost());
         if batch.compacts {
             self.compacting.insert(group);
         }
@@ -409,7 +416,12 @@ impl Applier {
             .any(|state| !state.deferred.is_empty())
     }
     pub(super) fn is_upkeep_ahead(&self) -> bool {
-        self.dirtied.upkeep() >= (self.cache_bytes_max / 8).max(1)
+        let limit = match self.is_held_back() {
+            // Only compacting further can make the checkpoint smaller.
+            true => self.cache_bytes_max,
+            false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
+        };
+        self.dirtied.upkeep() >= limit.max(1)
     }
 
     /// Groups whose background compaction has work. While a checkpoint cannot keep up, none has.
@@ -629,6 +641,7 @@ impl Applier {
         for group in gone {
             self.groups.remove(&group);
             self.unused.folded.remove(&group);
+            self.space.set_expiry_cost(group, 0);
             self.unused.left.insert(group);
             self.compacting.remove(&group);
             self.forget_owed(group);
@@ -674,6 +687,7 @@ impl Applier {
             self.replace_root(&mut trees)?;
         }
         let keyspace = Keyspace::from_trees(group, trees)?;
+        self.space.set_expiry_cost(group, keyspace.expiry_cost());
         let installed = (meta.index, meta.term);
         let conf = meta.conf.clone();
         let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };

@@ -12,7 +12,7 @@
 use super::apply::{Applier, GroupState, Pressure};
 use super::meta::GroupMeta;
 use super::root::ROOT_TREE;
-use crate::btree::{CheckpointDone, CheckpointJob, TreeKind};
+use crate::btree::{CheckpointDone, CheckpointJob, TreeKind, View};
 use crate::types::message::SnapshotMeta;
 use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term, limits};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +47,8 @@ impl Default for CheckpointPolicy {
 
 /// So little that it does not matter how often it is written.
 const CHEAP_BYTES: u64 = 1 << 20;
+/// Takes the place of `CheckpointPolicy::tail_bytes` while the disk is short of space.
+const SHORT_TAIL_BYTES: u64 = 4 << 20;
 
 /// Bytes of the store, by what has changed their pages.
 #[derive(Clone, Copy, Debug, Default)]
@@ -71,7 +73,7 @@ impl Causes {
 }
 
 /// A checkpoint under way.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Running {
     /// What the unsaved counters were when it began.
     bytes: u64,
@@ -118,7 +120,9 @@ impl Applier {
     /// answer refuses nothing: a write that fails will say so itself.
     pub fn look_at_disk(&mut self) {
         self.asked_at_bytes = self.applied_bytes;
-        self.free_bytes = self.store.free_bytes().unwrap_or(u64::MAX);
+        let reusable = self.store.reusable();
+        let own = reusable.free_bytes + reusable.releasable_bytes + self.space.reserve_file_bytes;
+        self.free_bytes = self.store.free_bytes().unwrap_or(u64::MAX).saturating_add(own);
     }
 
     /// Asks for a checkpoint at the next opportunity (idle, SIGTERM, the operator).
@@ -134,6 +138,7 @@ impl Applier {
         self.wanted
             || self.unsaved_bytes >= self.policy.tail_bytes
             || self.unsaved_entries >= self.policy.tail_entries
+            || (self.space.policy.is_short && self.unsaved_bytes >= SHORT_TAIL_BYTES)
             || (self.has_unsaved() && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
     }
 
@@ -175,6 +180,7 @@ impl Applier {
         self.running.is_some()
             && (!self.owed.is_empty()
                 || self.is_asked_to_defragment()
+                || self.is_short_of_space()
                 || self.unsaved_bytes >= (self.policy.tail_bytes / 4).saturating_mul(5)
                 || self.free_bytes < self.policy.tail_bytes.saturating_mul(16)
                 || self.is_compaction_awaited()
@@ -184,7 +190,7 @@ impl Applier {
     /// How many bytes of freed pages may stay unused for the sake of copies of the file. The limit is below what
     /// starts a defragmentation.
     pub fn copy_window_bytes(&self) -> u64 {
-        if self.defragmentation.is_some() {
+        if self.defragmentation.is_some() || self.is_short_of_space() {
             return 0;
         }
         let bytes = self.store.sizes().in_use_bytes / 8 + self.policy.slack_bytes / 4 * 3;
@@ -195,18 +201,42 @@ impl Applier {
         self.running.is_some()
     }
 
-    /// Freezes the state of this moment. The job is stepped to its end on any thread.
+    /// Freezes the state of this moment. The job is stepped to its end on any thread. Unlike
+    /// `try_begin_checkpoint` it reserves no space.
     pub fn begin_checkpoint(&mut self) -> Result<CheckpointJob, StorageError> {
+        let trees = self.checkpoint_trees()?;
+        Ok(self.begin_checkpoint_with(trees))
+    }
+
+    /// Begins a checkpoint that saves nothing: see `Store::begin_empty_checkpoint`.
+    pub fn begin_release(&mut self) -> CheckpointJob {
+        assert!(self.running.is_none(), "one checkpoint runs at a time");
+        self.running = Some(Running::default());
+        self.space.wants_release = false;
+        self.store.begin_empty_checkpoint()
+    }
+
+    /// The trees of all groups that are not folded, as of this moment.
+    pub(super) fn checkpoint_trees(
+        &mut self,
+    ) -> Result<Vec<(GroupId, TreeKind, View)>, StorageError> {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
         let mut trees = Vec::new();
-        let mut metas = BTreeMap::new();
         for (&group, state) in &mut self.groups {
             for (kind, view) in state.keyspace.trees()? {
                 trees.push((group, kind, view));
             }
-            metas.insert(group, state.meta.encode());
         }
         trees.push((GroupId::ROOT, TreeKind(ROOT_TREE), self.root_tree.view()));
+        Ok(trees)
+    }
+
+    pub(super) fn begin_checkpoint_with(
+        &mut self,
+        trees: Vec<(GroupId, TreeKind, View)>,
+    ) -> CheckpointJob {
+        let metas: BTreeMap<_, _> =
+            self.groups.iter().map(|(&group, state)| (group, state.meta.encode())).collect();
         let left = std::mem::take(&mut self.unused.left);
         let ended = left.iter().copied().filter(|group| !self.is_folded(*group));
         let part = self.groups().chain(ended).collect();
@@ -222,7 +252,7 @@ impl Applier {
         });
         self.wanted = false;
         self.unused.rounds = 0;
-        Ok(self.store.begin_checkpoint_of(part, trees, metas))
+        self.store.begin_checkpoint_of(part, trees, metas)
     }
 
     /// The job has reached its end: the state it froze is durable.

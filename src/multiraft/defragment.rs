@@ -94,7 +94,7 @@ impl Applier {
     /// Begins by itself when the file is a quarter longer than what it holds and some, and longer than
     /// the last time has left it.
     pub fn defragment_if_worth_it(&mut self) {
-        if self.defragmentation.is_none() && self.is_too_long() {
+        if self.defragmentation.is_none() && self.is_too_long() && !self.is_held_back() {
             self.begin_defragmentation(false);
         }
     }
@@ -112,6 +112,10 @@ impl Applier {
     /// in between, which the driver runs anyway.
     pub fn has_defragment_step(&self) -> bool {
         let Some(running) = &self.defragmentation else { return false };
+        if self.is_held_back() {
+            // The step gives up, once compactions have had their chance to make room.
+            return self.compacting().next().is_none();
+        }
         match &running.phase {
             Phase::Compacting(targets) => targets.iter().all(|(group, target)| {
                 let state = self.groups.get(group);
@@ -130,6 +134,11 @@ impl Applier {
             return Ok(None);
         }
         let Some(mut running) = self.defragmentation.take() else { return Ok(None) };
+        if self.is_held_back() {
+            self.store.pack(None);
+            let Defragmentation { before, asked, .. } = running;
+            return Ok(Some(Defragmented { before, after: self.store.sizes(), asked }));
+        }
         running.phase = match running.phase {
             Phase::Compacting(_) => self.settle(),
             Phase::Settling(until) if self.checkpoints < until => {

@@ -33,6 +33,7 @@ pub mod placement;
 pub mod root;
 pub mod silence;
 pub mod snapshots;
+pub mod space;
 pub mod trim;
 pub mod turn;
 mod unused;

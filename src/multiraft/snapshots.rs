@@ -241,7 +241,23 @@ impl Installer {
         Installer { store, loading: BTreeMap::new() }
     }
 
+    /// Reserves space for a chunk. Returns the bytes that the disk lacks; unless that is 0, do not `step` the chunk.
+    pub fn reserve(&self, chunk: &SnapshotChunk) -> Result<u64, StorageError> {
+        if !self.loading.contains_key(&chunk.group) {
+            return Ok(0);
+        }
+        self.store.reserve_load(chunk.items.iter().map(|item| item.key.len() + item.value.len()))
+    }
+
     pub fn step(&mut self, step: InstallStep) -> Result<InstallOutcome, StorageError> {
+        let outcome = self.run(step);
+        if self.loading.is_empty() {
+            self.store.end_load();
+        }
+        outcome
+    }
+
+    fn run(&mut self, step: InstallStep) -> Result<InstallOutcome, StorageError> {
         match step {
             InstallStep::Begin { group, meta } => {
                 let loading = Loading { meta, trees: BTreeMap::new(), open: None, cursor: None };

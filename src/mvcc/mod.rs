@@ -65,6 +65,7 @@ mod auth;
 mod check;
 mod compact;
 mod delete;
+mod delete_cost;
 mod feed;
 mod hash;
 mod heads;
@@ -87,6 +88,7 @@ mod tests;
 
 pub use apply::{Applied, ApplyContext, LeaseChange, ReadError};
 pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
+pub use delete_cost::{DeleteCost, Deletion};
 pub use feed::{Feed, FeedRevision};
 pub use hash::{HashKv, HashRead};
 pub use history::{HistoryRead, HistoryValue};

@@ -2,9 +2,11 @@
 //! `super::effect`. Times are milliseconds of one monotonic clock per process.
 
 pub use super::agreement::Difference;
+use super::deletions::Counting;
 use super::membership::MembershipChange;
 use crate::multiraft::apply::{AppliedBatch, AppliedEntry, Pressure};
 use crate::multiraft::snapshots::ChunkInstalled;
+use crate::multiraft::space::StoreSpace;
 use crate::multiraft::turn::BatchId;
 use crate::multiraft::wire::NodeMessage;
 use crate::mvcc::LateRange;
@@ -15,6 +17,7 @@ use crate::types::reply::{Reply, RootReply};
 use crate::types::{
     Command, Entry, GroupId, Incarnation, LeaseId, LogIndex, Member, NodeId, RootCommand, Term,
 };
+use crate::wal::WalSpace;
 
 /// Names one request of one client to this member: chosen by the caller, given back with the
 /// answer. It is also the number under which the request goes through the log
@@ -129,6 +132,18 @@ pub enum Action {
     /// How full things are, when no batch tells.
     Space {
         pressure: Pressure,
+    },
+    StoreSpace(StoreSpace),
+    /// What the WAL has left. `is_blocked`: a batch waits for room.
+    WalMeasured {
+        space: WalSpace,
+        is_blocked: bool,
+    },
+    DeletionCounted(Box<Counting>),
+    /// The disk has no room for the next chunk of the snapshot at `index`.
+    SnapshotTooLarge {
+        group: GroupId,
+        index: LogIndex,
     },
     /// Give the store file's free space back to the disk.
     Defragment {

@@ -407,6 +407,9 @@ impl Recovery {
         // A bootstrap or restore may have been killed right after it renamed the store. If a power
         // failure undid that rename, a member that has run would look like an unfinished one.
         disk.sync_dir(path.parent().expect("the store is in a directory"))?;
+        if !wal.has_room() {
+            Store::release_unused_space(&*disk, &path)?;
+        }
         let store = Store::open(disk.clone(), &path, config.store)?;
         config.core.incarnation = store.identity().incarnation;
         // Before the WAL is touched: this reads pages, which may be damaged.

@@ -12,7 +12,9 @@ use super::action::{Action, Answer, NotAdmitted, StopReason, Token};
 use super::changes::{Removal, WaitingConf};
 use super::compactor::{Compactor, Retention};
 use super::config::CoreConfig;
+use super::deletions::Deletions;
 use super::effect::{Effect, Told};
+use super::full_disk::DiskState;
 use super::group::{Group, Peer};
 use super::groups::MembershipRead;
 use super::lanes::log::LogJob;
@@ -100,6 +102,8 @@ pub struct Core {
     pub(super) next_context: u64,
     pub(super) prng: Prng,
     pub(super) pressure: Pressure,
+    pub(super) disk: DiskState,
+    pub(super) deletions: Deletions,
     pub(super) publishing: Option<u64>,
     /// Checked changes that another one keeps from being proposed.
     pub(super) confs_waiting: VecDeque<WaitingConf>,
@@ -198,6 +202,8 @@ impl Core {
             next_context,
             prng,
             pressure,
+            disk: DiskState::default(),
+            deletions: Deletions::default(),
             publishing: None,
             confs_waiting: VecDeque::new(),
             stopping_since_ms: None,
@@ -262,11 +268,23 @@ impl Core {
                     self.trim_again();
                 }
             }
-            Action::Space { pressure } => self.pressure = pressure,
+            Action::Space { pressure } => {
+                self.pressure = pressure;
+                self.review_disk();
+            }
+            Action::StoreSpace(space) => self.disk.store = space,
+            Action::WalMeasured { space, is_blocked } => self.wal_measured(space, is_blocked),
+            Action::DeletionCounted(counting) => self.deletion_counted(*counting),
+            Action::SnapshotTooLarge { group, index } => self.snapshot_too_large(group, index),
             Action::Defragment { token } => self.defragment(token),
             Action::Defragmented => {
                 if let Some(token) = self.defragmenting.take() {
-                    self.reply(token, Ok(Answer::Defragmented { began: true }));
+                    // It gives up while a checkpoint is held back.
+                    let answer = match self.disk.store.missing_bytes {
+                        0 => Ok(Answer::Defragmented { began: true }),
+                        _ => Err(ApiError::NoSpace),
+                    };
+                    self.reply(token, answer);
                 }
             }
             Action::SnapshotReady { group, to, meta } => self.snapshot_ready(group, to, meta),
@@ -447,11 +465,13 @@ impl Core {
         self.retry_confs();
         if now >= self.scanned_ms + SCAN_MS {
             self.scanned_ms = now;
+            self.scan_disk();
             self.timed.extend(groups);
             for group in self.timed.iter().copied().collect::<Vec<_>>() {
                 self.expire_leases(group);
                 self.checkpoint_leases(group);
                 self.compact_history(group);
+                self.offer_leadership(group);
                 self.review_nospace(group);
             }
             self.timed.retain(|group| self.groups[group].is_timed());
@@ -534,12 +554,15 @@ impl Core {
             NodeMessage::Pulse(pulse) => self.pulse(from, pulse),
             NodeMessage::Raft(messages) => {
                 let full = self.is_behind();
-                for message in messages {
+                for mut message in messages {
                     // Its member gives up on it by its own clock.
                     let is_lost = full && matches!(message.body, MessageBody::Propose { .. });
                     if message.from != from {
                         self.counters.frames_refused += 1;
-                    } else if !is_lost && self.is_of_this_life(&message) {
+                    } else if !is_lost
+                        && self.is_of_this_life(&message)
+                        && self.disk_admits(&mut message)
+                    {
                         match message.body {
                             MessageBody::Propose { data }
                                 if self.keeps_proposals(message.group) =>

@@ -13,6 +13,7 @@
 
 use super::action::{Action, Answer, Difference, NotAdmitted, StopReason, Token};
 use super::compactor::Progress;
+use super::full_disk::DiskReport;
 use super::lanes::log::LogJob;
 use super::lanes::state::{Compacted, StateJob};
 use super::lanes::store::StoreJob;
@@ -118,6 +119,10 @@ pub enum Told {
     Compacts(GroupId, Progress),
     /// NOSPACE is about to be taken back: there is room again.
     Room(GroupId),
+    /// The free space of the disks, or what the member does about it, has changed.
+    Disk(DiskReport),
+    /// A snapshot that was being fetched does not fit on the disk. It is tried again later.
+    SnapshotTooLarge(GroupId),
     /// A state is pinned for a follower.
     Offered {
         group: GroupId,

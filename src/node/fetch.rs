@@ -2,7 +2,7 @@
 //! whom, one chunk at a time, with an end in any case.
 
 use super::core::Core;
-use super::effect::Effect;
+use super::effect::{Effect, Told};
 use super::lanes::store::StoreJob;
 use crate::multiraft::snapshots::{ChunkInstalled, InstallStep};
 use crate::multiraft::turn::InstallWanted;
@@ -75,6 +75,9 @@ impl Core {
     }
 
     pub(super) fn start_fetches(&mut self) {
+        if self.now_ms < self.disk.fetch_at_ms {
+            return;
+        }
         let fetches = self.groups.unfolded().filter_map(|(group, entry)| {
             Some((*group, entry.fetch.as_ref()?.state == State::Queued))
         });
@@ -152,6 +155,7 @@ impl Core {
     /// The state is part of a durable checkpoint: now the log may start there.
     pub(super) fn snapshot_durable(&mut self, group: GroupId, meta: SnapshotMeta) {
         self.counters.snapshots_fetched += 1;
+        self.disk.fetch_pause_ms = 0;
         if let Some(entry) = self.groups.get_mut(&group) {
             entry.fetch = None;
             entry.conf = meta.conf.clone();
@@ -165,6 +169,15 @@ impl Core {
         let Some(fetch) = fetch else { return };
         let this = fetch.from == from && fetch.meta.index == index && fetch.id == id;
         if this && fetch.state == State::Asking {
+            self.refuse_fetch(group, index);
+        }
+    }
+
+    pub(super) fn snapshot_too_large(&mut self, group: GroupId, index: LogIndex) {
+        let fetch = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref());
+        if fetch.is_some_and(|fetch| fetch.meta.index == index && fetch.state == State::Loading) {
+            self.out.push(Effect::Tell(Told::SnapshotTooLarge(group)));
+            self.pause_fetches();
             self.refuse_fetch(group, index);
         }
     }

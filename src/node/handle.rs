@@ -260,6 +260,10 @@ impl NodeHandle {
         }
         status
     }
+    /// The state of this member's disks.
+    pub fn disk_report(&self) -> super::full_disk::DiskReport {
+        self.shared.metrics.disk_report()
+    }
     /// Adds what the member's loops measure.
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();

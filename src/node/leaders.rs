@@ -74,7 +74,7 @@ impl Core {
 
     /// Whether raft would lose what a follower of the group passes on now.
     pub(super) fn keeps_proposals(&self, group: GroupId) -> bool {
-        group != GroupId::ROOT
+        (group != GroupId::ROOT || self.disk.is_full)
             && self
                 .host
                 .replica(group)

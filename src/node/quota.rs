@@ -3,8 +3,8 @@
 //! As in etcd an estimate per write (`mvcc::quota_cost`) is checked before the log by the member
 //! that the client asked. It comes on top of what the trees hold, written or not, and of what the
 //! member's other writes on their way will add: so the quota is passed at most by what is on its
-//! way through other members. The disk is a limit of the same kind: when it has little left, only
-//! what makes room is taken.
+//! way through other members. A full disk refuses the same writes, but raises the alarm only where the
+//! group cannot commit without this member (`full_disk`).
 //!
 //! A further keyspace may have a quota of its own, within the member's: then it is full by itself, and the
 //! others go on.
@@ -18,8 +18,10 @@ use super::core::Core;
 use super::effect::{Effect, Told};
 use super::lanes::state::StateJob;
 use super::requests::RequestKind;
+use crate::types::auth::AuthCommand;
 use crate::types::command::{AlarmAction, AlarmKind, AlarmRequest, Command, RequestOp};
-use crate::types::{ApiError, GroupId, NodeId};
+use crate::types::placement::PlaceCommand;
+use crate::types::{AnyCommand, ApiError, GroupId, NodeId, RootCommand};
 
 /// A NOSPACE alarm that has not shown up by then is raised again.
 const ALARM_RETRY_MS: u64 = 1_000;
@@ -38,13 +40,12 @@ pub fn is_roomy(held_bytes: u64, quota_bytes: u64) -> bool {
 }
 
 impl Core {
-    /// Whether a command of this cost, and all others on their way, find room: on this member, and in what
-    /// the keyspace may take.
-    fn has_room(&self, group: GroupId, cost: u64) -> bool {
+    /// Whether a command of this cost, and all others on their way, fit into the quotas of this member and of
+    /// the keyspace.
+    fn fits_quota(&self, group: GroupId, cost: u64) -> bool {
         let held = self.pressure.in_use_bytes.saturating_add(self.promised_bytes);
         let entry = &self.groups[&group];
-        self.spare_disk_bytes() >= self.config.disk_reserve_bytes
-            && fits(cost, held, self.config.quota_bytes)
+        fits(cost, held, self.config.quota_bytes)
             && fits(
                 cost,
                 entry.held_bytes.saturating_add(entry.promised_bytes),
@@ -57,16 +58,6 @@ impl Core {
         self.root.catalogue.groups.get(&group).map_or(0, |listed| listed.keyspace.quota_bytes)
     }
 
-    /// What the disk has left once the store has written what only memory and the log hold so far.
-    fn spare_disk_bytes(&self) -> u64 {
-        self.pressure.free_bytes.saturating_sub(self.pressure.dirty_bytes)
-    }
-
-    /// Whether the disk has more than the reserve: below it entries are not kept for slow followers.
-    pub(super) fn has_spare_disk(&self) -> bool {
-        self.spare_disk_bytes() / 5 * 4 >= self.config.disk_reserve_bytes
-    }
-
     /// Whether the member is far from its quota and from a full disk.
     pub(super) fn is_roomy(&self) -> bool {
         is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes) && self.has_spare_disk()
@@ -74,13 +65,26 @@ impl Core {
 
     /// Refuses what does not fit, and raises the alarm.
     pub(super) fn check_space(&mut self, group: GroupId, cost: u64) -> Result<(), ApiError> {
-        if cost == 0 || self.has_room(group, cost) {
+        if cost == 0 {
             return Ok(());
         }
-        if !self.has_alarm(group, AlarmKind::NoSpace) {
+        self.review_disk();
+        if self.fits_quota(group, cost) && !self.disk.is_full {
+            return Ok(());
+        }
+        self.raise_nospace_if_due(group, cost);
+        Err(ApiError::NoSpace)
+    }
+
+    fn raise_nospace_if_due(&mut self, group: GroupId, cost: u64) {
+        let is_raised = self.has_alarm(group, AlarmKind::NoSpace);
+        if !is_raised && !self.fits_quota(group, cost) {
+            self.disk.alarmed.remove(&group);
+            self.raise_nospace(group);
+        } else if !is_raised && self.full_disk_blocks(group) || self.joins_nospace(group) {
+            self.disk.alarmed.insert(group);
             self.raise_nospace(group);
         }
-        Err(ApiError::NoSpace)
     }
 
     fn raise_nospace(&mut self, group: GroupId) {
@@ -101,12 +105,17 @@ impl Core {
     /// Raises the alarm when this member is full by what others have let in, and takes one back that
     /// has been out of date for a while.
     pub(super) fn review_nospace(&mut self, group: GroupId) {
-        if !self.has_alarm(group, AlarmKind::NoSpace) && !self.has_room(group, 1) {
-            self.raise_nospace(group);
-        }
+        self.raise_nospace_if_due(group, 1);
         let (now, node) = (self.now_ms, self.config.node);
         let entry = &self.groups[&group];
-        let is_roomy = self.is_roomy() && is_roomy(entry.held_bytes, self.own_quota(group));
+        let is_below_quota = match self.disk.alarmed.contains(&group) {
+            true => self.fits_quota(group, 1),
+            false => {
+                is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes)
+                    && is_roomy(entry.held_bytes, self.own_quota(group))
+            }
+        };
+        let is_roomy = is_below_quota && (!self.disk.is_full || self.others_have_room(group));
         let is_gone = |id| self.root.removed.contains(&id) || !self.root.catalogue.is_on(group, id);
         let is_void =
             |member: NodeId| (member == node && is_roomy) || (entry.leads() && is_gone(member));
@@ -119,7 +128,10 @@ impl Core {
             (Some(member), Some(at)) if now >= at + ROOMY_MS => {
                 // If it gets lost, once more after the same time.
                 *since = Some(now);
-                self.out.push(Effect::Tell(Told::Room(group)));
+                match member == node && self.disk.is_full {
+                    true => self.step_aside(group),
+                    false => self.out.push(Effect::Tell(Told::Room(group))),
+                }
                 self.change_nospace(group, AlarmAction::Deactivate, member);
             }
             _ => {}
@@ -137,6 +149,23 @@ impl Core {
         self.defragmenting = Some(token);
         self.out.push(Effect::State(StateJob::Defragment));
     }
+}
+
+/// Whether the command adds users, roles or keyspaces. No quota counts those, but an exhausted disk refuses them.
+pub(super) fn adds_metadata(command: &AnyCommand) -> bool {
+    matches!(
+        command,
+        AnyCommand::Keyspace(Command::Auth(
+            AuthCommand::UserAdd { .. }
+                | AuthCommand::UserGrantRole { .. }
+                | AuthCommand::RoleAdd { .. }
+                | AuthCommand::RoleGrantPermission { .. }
+        )) | AnyCommand::Root(
+            RootCommand::CreateKeyspace { .. }
+                | RootCommand::CreateToLoad { .. }
+                | RootCommand::Place(PlaceCommand::Create { .. })
+        )
+    )
 }
 
 /// Whether a CORRUPT alarm refuses the command: everything that changes keys or leases, save

@@ -7,6 +7,7 @@
 
 use super::action::{Answer, Token};
 use super::core::Core;
+use super::deletions::Unproposed;
 use super::groups::MembershipRead;
 use super::membership::MembershipChange;
 use super::quota;
@@ -86,6 +87,12 @@ impl Core {
         if let Err(error) = self.prepare_proposal(group, &mut command) {
             return self.reply(token, Err(error));
         }
+        self.propose_within_space(Unproposed { group, token, caller, command });
+    }
+
+    /// Proposes a client's command for which the store has room.
+    pub(super) fn propose_checked(&mut self, request: Unproposed) {
+        let Unproposed { group, token, caller, command } = request;
         let refused = self.refused_by_state(group, &command);
         let cost = quota_cost(&command);
         self.take_proposal(group, token, caller, command.into(), (cost, refused));
@@ -110,6 +117,7 @@ impl Core {
         let id = RequestId { origin: self.config.origin, seq: token.0 };
         // What was the largest put has a little more around it; gRPC has bounded that.
         let loads = matches!(command, AnyCommand::Keyspace(Command::Load(_)));
+        let adds_metadata = quota::adds_metadata(&command);
         let data = encode_proposal(&Proposal { id, caller, command });
         if data.len() > self.config.request_bytes_max && !loads {
             return self.reply(token, Err(ApiError::RequestTooLarge));
@@ -119,6 +127,10 @@ impl Core {
         }
         if self.parked_bytes + data.len() > limits::UNCOMMITTED_BYTES_MAX {
             return self.reply(token, Err(ApiError::TooManyRequests));
+        }
+        let is_refused = adds_metadata && self.is_disk_exhausted() || self.is_left_behind(group);
+        if is_refused || !self.take_wal_room(data.len() as u64) {
+            return self.reply(token, Err(ApiError::NoSpace));
         }
         let seq = self.begin(Some(token), group, RequestKind::Proposal, Some(data));
         self.requests.get_mut(&seq).expect("it has just begun").cost = cost;
@@ -387,6 +399,7 @@ impl Core {
     pub(super) fn remove(&mut self, seq: u64) -> Option<Request> {
         let request = self.requests.remove(&seq)?;
         self.parked_bytes -= request.parked_bytes();
+        self.deletions.forget(seq);
         self.promised_bytes = self.promised_bytes.saturating_sub(request.cost);
         if let Some(entry) = self.groups.get_mut(&request.group) {
             entry.promised_bytes = entry.promised_bytes.saturating_sub(request.cost);

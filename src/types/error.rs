@@ -94,6 +94,10 @@ pub enum ApiError {
     /// Only a keyspace that was made with a number of copies can be moved.
     KeyspaceEverywhere,
     BadCopies,
+    /// The disk has no room for the tombstones. So many keys would fit; 0 if a compaction must come first.
+    DeleteTooLarge {
+        keys_max: u32,
+    },
 }
 
 /// A fault of the disk or of a file's contents. The member that meets one stops.

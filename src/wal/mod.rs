@@ -117,6 +117,7 @@ mod record;
 mod recover;
 mod recycle;
 mod segment;
+mod space;
 mod tail;
 mod writer;
 
@@ -129,6 +130,7 @@ pub use harness::{fuzz_input, fuzz_recover};
 pub use recover::Scan;
 #[cfg(any(test, feature = "inside"))]
 pub use segment::SegmentInfo;
+pub use space::WalSpace;
 pub use tail::TornTail;
 
 use crate::io::{Disk, OpenMode};

@@ -57,6 +57,11 @@ impl Scan {
         (bytes > 0).then(|| TornTail { path: path.clone(), offset: *end, bytes })
     }
 
+    /// Whether the disk has room for the copy of the newest segment that `open` makes.
+    pub fn has_room(&self) -> bool {
+        self.wal.space().free_bytes >= self.wal.current().length
+    }
+
     /// Makes what was read durable, discards a torn tail, and opens the WAL for appending.
     pub fn open(self) -> Result<Wal, StorageError> {
         let Scan { mut wal, newest: (header, bytes), reseal } = self;
@@ -254,7 +259,17 @@ fn copied(
     spares: &mut Spares,
 ) -> Result<Segment, StorageError> {
     let Loaded { segment, header, bytes } = tail;
-    let (temporary, file) = spares.unused(disk, segment.length)?;
+    let (temporary, file) = spares.unused(disk, segment.length).map_err(|error| {
+        if !error.is_no_space() {
+            return error;
+        }
+        let text = format!(
+            "a start needs {} free bytes there to copy the newest segment; free that much and start again",
+            segment.length
+        );
+        let source = std::io::Error::new(std::io::ErrorKind::StorageFull, text);
+        StorageError::io("no space left for the WAL in", dir, source)
+    })?;
     file.write_at(&[&bytes[..segment.end as usize]], 0)?;
     // To the very end: a copy that was cut short may have left later batches of this very segment.
     let mut filled = segment.end;

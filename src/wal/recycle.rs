@@ -47,6 +47,8 @@ pub(super) struct Spares {
     next_number: u64,
     /// The file being filled, and how far it is.
     preparing: Option<(Arc<dyn File>, u64)>,
+    /// Allocated by `reserve` for the `take` that follows.
+    reserved: Option<(PathBuf, Arc<dyn File>)>,
 }
 
 impl Spares {
@@ -65,6 +67,7 @@ impl Spares {
             useless: Vec::new(),
             next_number: 1,
             preparing: None,
+            reserved: None,
         };
         for name in names {
             let path = dir.join(name);
@@ -128,12 +131,58 @@ impl Spares {
         disk: &dyn Disk,
         length: u64,
     ) -> Result<(PathBuf, Arc<dyn File>), StorageError> {
+        if let Some(reserved) = self.reserved.take() {
+            return Ok(reserved);
+        }
         self.recycle(disk)?;
         let is_best = length == self.options.segment_bytes && self.ready.is_empty();
         match self.preparing.take_if(|_| is_best) {
             Some((file, _)) => Ok((self.dir.join(PREPARING), file)),
             None => self.unused(disk, length),
         }
+    }
+
+    /// Makes sure that the next `take` of `length` bytes needs no more space. `false` if the disk has no room.
+    pub fn reserve(&mut self, disk: &dyn Disk, length: u64) -> Result<bool, StorageError> {
+        self.recycle(disk)?;
+        if length == self.options.segment_bytes && self.bytes() > 0 {
+            return Ok(true);
+        }
+        // Asked first, because a failing fallocate takes all that is free until it is undone.
+        let free = disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
+        if free.saturating_add(self.bytes()) < length {
+            return Ok(false);
+        }
+        if free < length {
+            // A batch that is larger than a segment needs the spares' space.
+            self.abandon(disk)?;
+            self.shed(disk, 0)?;
+        }
+        let path = self.dir.join(spare_name(self.next_number));
+        match self.create(disk, length) {
+            Ok(created) => self.reserved = Some(created),
+            Err(error) if !error.is_no_space() => return Err(error),
+            Err(_) if disk.exists(&path)? => disk.unlink(&path)?,
+            Err(_) => {}
+        }
+        Ok(self.reserved.is_some())
+    }
+
+    /// The space that spares hold, those that have yet to be recycled included.
+    pub fn bytes(&self) -> u64 {
+        let files = self.ready.len() + usize::from(self.preparing.is_some());
+        let released: u64 = self.released.iter().map(|(_, length)| length).sum();
+        files as u64 * self.options.segment_bytes + released
+    }
+
+    /// Removes the ready spares beyond `kept`.
+    pub fn shed(&mut self, disk: &dyn Disk, kept: usize) -> Result<(), StorageError> {
+        if self.ready.len() <= kept {
+            return Ok(());
+        }
+        self.useless.extend(self.ready.drain(kept..));
+        self.discard(disk)?;
+        disk.sync_dir(&self.dir)
     }
 
     /// A whole spare at once, while nobody waits.
@@ -159,6 +208,10 @@ impl Spares {
         {
             let file = disk.open(&path, OpenMode::ReadWrite)?;
             return Ok((path, file));
+        }
+        if disk.free_bytes(&self.dir).is_ok_and(|free| free < length) {
+            // The spares have another length, but their space will do.
+            self.shed(disk, 0)?;
         }
         self.create(disk, length)
     }
@@ -260,14 +313,14 @@ impl Wal {
     }
 
     /// A batch of upkeep alone, if there is any and no batch waits for its sync.
-    fn write_upkeep(&mut self) -> Result<bool, StorageError> {
+    pub(super) fn write_upkeep(&mut self) -> Result<bool, StorageError> {
         let live: &Live = &self.live;
         let due = live.oldest_needed() > live.oldest() || self.wants_copying();
         if !due || self.unsynced.is_some() {
             return Ok(false);
         }
-        self.write_with_upkeep(&[])?;
+        let is_written = self.write_if_room(&[])?;
         self.try_sync()?;
-        Ok(true)
+        Ok(is_written)
     }
 }

@@ -71,7 +71,7 @@ pub(super) fn create(
 }
 
 /// How long a segment must be for its header, a first batch of at most `need` bytes, and a seal.
-fn segment_length(options: WalOptions, groups: usize, need: u64) -> u64 {
+pub(super) fn segment_length(options: WalOptions, groups: usize, need: u64) -> u64 {
     let least = Header::bytes_for(groups) + need + SEAL_BATCH_BYTES;
     options.segment_bytes.max(least)
 }
@@ -138,7 +138,28 @@ impl Wal {
         // Rule 1 of the module: never two batches that are not known durable.
         self.try_sync()?;
         let copies = self.next_copies()?;
-        let need = bytes_max(records, &copies);
+        self.append(records, &copies)
+    }
+
+    /// As `write_with_upkeep` if the disk has room; else `false`, and nothing is written.
+    pub(super) fn write_if_room(&mut self, records: &[Record]) -> Result<bool, StorageError> {
+        self.try_sync()?;
+        let mut copies = self.next_copies()?;
+        while !self.make_room(bytes_max(records, &copies))? {
+            if std::mem::take(&mut copies).is_empty() {
+                return Ok(false);
+            }
+            // The job has passed these entries, so it begins again.
+            self.copying = None;
+            if records.is_empty() {
+                return Ok(false);
+            }
+        }
+        self.append(records, &copies).map(|()| true)
+    }
+
+    fn append(&mut self, records: &[Record], copies: &[Copies]) -> Result<(), StorageError> {
+        let need = bytes_max(records, copies);
         assert!(need <= BATCH_BYTES_MAX, "a batch of {need} bytes");
         if self.current().end + need + SEAL_BATCH_BYTES > self.current().length {
             self.rotate(need)?;
@@ -156,7 +177,7 @@ impl Wal {
         // The index changes before the disk does; should the disk fail, the log is poisoned and
         // the index not used again.
         let mut sink = Sink { out, groups: &mut self.groups, live: &mut self.live };
-        for copied in &copies {
+        for copied in copies {
             sink.put_copies(copied);
         }
         for record in records {

@@ -40,6 +40,7 @@ const ELSEWHERE: &[(ApiError, &str)] = &[
     (ApiError::TooManyWatchers, "tests/it/keyspaces.rs"),
     (ApiError::KeyspaceElsewhere, "tests/it/placement.rs"),
     (ApiError::KeyspaceEverywhere, "tests/it/placement.rs"),
+    (ApiError::DeleteTooLarge { keys_max: 0 }, "tests/it/space/full_disk.rs"),
     (ApiError::BadCopies, "tests/it/placement.rs"),
     (ApiError::AuthOldRevision, "tests/it/auth.rs: a signed token after a change of users"),
 ];

@@ -1,6 +1,8 @@
 //! Nothing locks up for want of room: a quota that is met, a store that has been emptied, a disk that
 //! is full. Each ends by the commands that every runbook names, or by itself.
 
+mod full_disk;
+
 use crate::client::Client;
 use crate::harness::{
     Cluster, Etcdctl, Member, TempDir, free_port, have_etcdctl, http_get, is_quorate,

@@ -1,5 +1,6 @@
 //! The lane of the log: batches and reads in the order in which they were asked for, and its upkeep
-//! while nothing else waits.
+//! while nothing else waits. A batch that finds no room waits, with all jobs behind it, and is tried again with
+//! the next `LogJob::Measure`.
 
 use crate::multiraft::turn::{BatchId, LogRead, WalBatch};
 use crate::node::action::Action;
@@ -13,6 +14,10 @@ pub enum LogJob {
     /// Follows its write by itself.
     Sync(BatchId),
     Read(LogRead),
+    /// Ends in `Action::WalMeasured`. A WAL that `is_short` of space first gives up spare segments.
+    Measure {
+        is_short: bool,
+    },
 }
 
 /// What a step of the upkeep has come to.
@@ -30,20 +35,31 @@ pub struct LogLane {
     pub wal: Wal,
     jobs: VecDeque<LogJob>,
     needs_upkeep: bool,
+    /// The first job is a batch that has found no room.
+    is_blocked: bool,
+    /// What was free when a spare segment last found no room.
+    lacked_at: Option<u64>,
 }
 
 impl LogLane {
     pub fn new(wal: Wal) -> LogLane {
         // A start leaves work to the upkeep.
-        LogLane { wal, jobs: VecDeque::new(), needs_upkeep: true }
+        LogLane {
+            wal,
+            jobs: VecDeque::new(),
+            needs_upkeep: true,
+            is_blocked: false,
+            lacked_at: None,
+        }
     }
 
     pub fn add(&mut self, job: LogJob) {
+        self.is_blocked &= !matches!(job, LogJob::Measure { .. });
         self.jobs.push_back(job);
     }
 
     pub fn next(&self) -> Option<&LogJob> {
-        self.jobs.front()
+        self.jobs.front().filter(|_| !self.is_blocked)
     }
 
     #[cfg(any(test, feature = "inside"))]
@@ -53,10 +69,21 @@ impl LogLane {
 
     /// Does the next job. What the core is to be told, if that is over.
     pub fn step(&mut self) -> Result<Option<Action>, StorageError> {
+        if self.is_blocked {
+            return Ok(None);
+        }
         Ok(match self.jobs.pop_front() {
             None => None,
             Some(LogJob::Write(batch)) => {
-                self.wal.write(&batch.batch)?;
+                if !self.wal.try_write(&batch.batch)? {
+                    self.is_blocked = true;
+                    self.jobs.retain(|job| !matches!(job, LogJob::Measure { .. }));
+                    self.jobs.push_front(LogJob::Write(batch));
+                    return Ok(Some(Action::WalMeasured {
+                        space: self.wal.space(),
+                        is_blocked: true,
+                    }));
+                }
                 self.jobs.push_front(LogJob::Sync(batch.id));
                 None
             }
@@ -68,6 +95,16 @@ impl LogLane {
             Some(LogJob::Read(LogRead { group, purpose, from, to, bytes_max })) => {
                 let entries = self.wal.read(group, from, to, bytes_max)?;
                 Some(Action::EntriesRead { group, purpose, from, entries })
+            }
+            Some(LogJob::Measure { is_short }) => {
+                if is_short {
+                    self.wal.shed_spares()?;
+                }
+                // A spare that found no room may fit now.
+                let space = self.wal.space();
+                self.needs_upkeep |=
+                    self.lacked_at.take_if(|free| space.free_bytes > *free).is_some();
+                Some(Action::WalMeasured { space, is_blocked: false })
             }
         })
     }
@@ -84,6 +121,7 @@ impl LogLane {
             // Unless it was a write that failed: the log is over then.
             Err(error) if error.is_no_space() && self.wal.is_usable() => {
                 self.needs_upkeep = false;
+                self.lacked_at = Some(self.wal.space().free_bytes);
                 return Ok(Tidied::NoRoom(error));
             }
             Err(error) => return Err(error),

@@ -12,11 +12,18 @@ use super::store::StoreJob;
 use crate::btree::CheckpointDone;
 use crate::multiraft::apply::{AppliedBatch, Applier, Pressure};
 use crate::multiraft::snapshots::InstallReady;
+use crate::multiraft::space::{Attempt, SpacePolicy, StoreSpace};
 use crate::multiraft::turn::ApplyJob;
 use crate::node::action::Action;
+use crate::node::deletions::Counting;
 use crate::node::effect::{Effect, Told, answer};
 use crate::types::{GroupId, LogIndex, NodeId, StorageError};
 use std::collections::{BTreeMap, VecDeque};
+
+/// How soon a checkpoint that found no room is tried again.
+const RETRY_MS: u64 = 500;
+/// Limits `StateBounds::compact_entries` while the disk is short of space: each entry may change two leaves.
+const SHORT_COMPACT_ENTRIES: usize = 64;
 
 #[derive(Debug)]
 pub enum StateJob {
@@ -34,6 +41,9 @@ pub enum StateJob {
     Saved(Box<CheckpointDone>),
     /// Give the file's free space back, and tell the core.
     Defragment,
+    /// Count what a deletion needs, and hand it back to the core.
+    Count(Box<Counting>),
+    SpacePolicy(SpacePolicy),
     /// Write everything into the store, then end.
     Stop,
     /// The store has failed: nobody saves anything any more.
@@ -121,6 +131,9 @@ pub struct StateLane {
     saved_ms: Option<u64>,
     age: FileAge,
     copies: CopyWindow,
+    /// No checkpoint is attempted before this time.
+    retry_ms: u64,
+    told_space: StoreSpace,
     defragment_began_ms: Option<u64>,
     /// When something was last done.
     busy_ms: u64,
@@ -144,6 +157,8 @@ impl StateLane {
             saved_ms: None,
             age: FileAge::default(),
             copies: CopyWindow::default(),
+            retry_ms: 0,
+            told_space: StoreSpace::default(),
             defragment_began_ms: None,
             busy_ms: 0,
             told: Pressure::default(),
@@ -167,7 +182,7 @@ impl StateLane {
     /// Whether it was asked to stop and has saved everything, or never will.
     pub fn is_over(&self) -> bool {
         let is_saved = self.waiting() == 0
-            && !self.applier.is_checkpoint_due()
+            && (!self.applier.is_checkpoint_due() || self.applier.is_held_back())
             && !self.applier.is_checkpoint_running();
         self.is_abandoned || self.is_stopping && is_saved
     }
@@ -190,7 +205,12 @@ impl StateLane {
     /// When `step` must be called even if no job arrives.
     pub fn wake_at_ms(&self) -> u64 {
         let base_ms = self.bounds.idle_ms;
-        let timers = [self.age.begin_at_ms(base_ms), self.age.end_pacing_at_ms(base_ms)];
+        let begin_at_ms = match self.applier.is_held_back() {
+            true => Some(self.retry_ms),
+            false => self.age.begin_at_ms(base_ms),
+        };
+        let begin_at_ms = begin_at_ms.filter(|_| !self.applier.is_checkpoint_running());
+        let timers = [begin_at_ms, self.age.end_pacing_at_ms(base_ms)];
         timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
     }
 
@@ -203,7 +223,7 @@ impl StateLane {
         if let Some(job) = self.others.front() {
             return Some(StateStep::Job(job));
         }
-        if self.applier.is_checkpoint_due() || self.saves_early(now_ms) || self.is_too_old(now_ms) {
+        if self.is_save_due(now_ms) || self.applier.is_release_due() {
             return Some(StateStep::Save);
         }
         let change = self.changes.front().filter(|_| !self.applier.is_overfull());
@@ -222,6 +242,11 @@ impl StateLane {
             return Some(StateStep::Job(change));
         }
         (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(StateStep::Idle)
+    }
+
+    fn is_save_due(&self, now_ms: u64) -> bool {
+        let is_due = self.applier.is_checkpoint_due() || self.saves_early(now_ms);
+        now_ms >= self.retry_ms && (is_due || self.is_too_old(now_ms))
     }
 
     fn is_too_old(&self, now_ms: u64) -> bool {
@@ -262,13 +287,7 @@ impl StateLane {
                 let job = self.others.pop_front().expect("it is next");
                 self.job(job, now_ms, &mut effects)?;
             }
-            Some(StateStep::Save) => {
-                let file_bytes = self.applier.store().sizes().file_bytes;
-                self.copies.expire(now_ms, file_bytes, self.applier.copy_window_bytes());
-                let job = Box::new(self.applier.begin_checkpoint()?);
-                self.age.checkpoint_began(now_ms);
-                effects.push(Effect::Store(StoreJob::Checkpoint(job)));
-            }
+            Some(StateStep::Save) => self.save(now_ms, &mut effects)?,
             Some(StateStep::Compact(group)) => {
                 self.changes_first = self.changes.len();
                 self.compact(group, now_ms, &mut effects)?;
@@ -282,6 +301,8 @@ impl StateLane {
                 self.applier.request_checkpoint();
                 // After a start no checkpoint may be needed, whose end looks at this otherwise.
                 self.applier.defragment_if_worth_it();
+                self.applier.refill_reserve_file()?;
+                self.expire_copy_window(now_ms);
                 self.applier.look_at_disk();
                 self.tell_pressure(&mut effects);
             }
@@ -294,8 +315,37 @@ impl StateLane {
         let begun = self.applier.take_begun().into_iter();
         effects
             .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));
+        let space = self.applier.space();
+        if std::mem::replace(&mut self.told_space, space) != space {
+            effects.insert(0, Effect::Core(Action::StoreSpace(space)));
+        }
         self.busy_ms = now_ms;
         Ok(effects)
+    }
+
+    fn expire_copy_window(&mut self, now_ms: u64) {
+        let file_bytes = self.applier.store().sizes().file_bytes;
+        self.copies.expire(now_ms, file_bytes, self.applier.copy_window_bytes());
+    }
+
+    fn save(&mut self, now_ms: u64, effects: &mut Vec<Effect>) -> Result<(), StorageError> {
+        self.expire_copy_window(now_ms);
+        let attempt = match self.is_save_due(now_ms) {
+            true => self.applier.try_begin_checkpoint()?,
+            false => Attempt::Releasing(self.applier.begin_release()),
+        };
+        match attempt {
+            Attempt::Begun(job) => {
+                self.age.checkpoint_began(now_ms);
+                effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))));
+            }
+            Attempt::Releasing(job) => {
+                effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))))
+            }
+            Attempt::HeldBack => self.retry_ms = now_ms + RETRY_MS,
+        }
+        self.tell_pressure(effects);
+        Ok(())
     }
 
     fn job(
@@ -356,6 +406,7 @@ impl StateLane {
                 let outcome = self.applier.finish_checkpoint(&done)?;
                 self.saved_ms = Some(now_ms);
                 self.age.checkpoint_ended(now_ms);
+                self.applier.refill_reserve_file()?;
                 self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
                 effects.push(Effect::Tell(Told::Saved(outcome.written)));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
@@ -367,6 +418,7 @@ impl StateLane {
                 effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
             }
             StateJob::Defragment => {
+                self.retry_ms = 0;
                 if self.applier.defragment() {
                     self.defragment_began_ms = Some(now_ms);
                     let store = self.applier.store();
@@ -374,7 +426,17 @@ impl StateLane {
                     effects.push(Effect::Tell(Told::Defragments { path, sizes }));
                 }
             }
+            StateJob::Count(mut counting) => {
+                let Counting { request, deletion, limit, .. } = &*counting;
+                counting.cost = self.applier.delete_cost(request.group, deletion, *limit)?;
+                effects.push(Effect::Core(Action::DeletionCounted(counting)));
+            }
+            StateJob::SpacePolicy(policy) => {
+                self.applier.set_space_policy(policy);
+                self.applier.refill_reserve_file()?;
+            }
             StateJob::Stop => {
+                self.retry_ms = 0;
                 self.is_stopping = true;
                 self.applier.request_checkpoint();
             }
@@ -412,7 +474,11 @@ impl StateLane {
         effects: &mut Vec<Effect>,
     ) -> Result<(), StorageError> {
         let before = self.applier.compaction(group);
-        let (more, mut answered) = self.applier.compact_step(group, self.bounds.compact_entries)?;
+        let entries = match self.applier.is_short_of_space() {
+            true => self.bounds.compact_entries.min(SHORT_COMPACT_ENTRIES),
+            false => self.bounds.compact_entries,
+        };
+        let (more, mut answered) = self.applier.compact_step(group, entries)?;
         self.show(group, effects);
         self.tell_pressure(effects);
         if let Some((revision, held)) = before {

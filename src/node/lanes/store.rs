@@ -122,15 +122,23 @@ impl StoreLane {
                 Some(StoreJob::Serve { to, fetch }) => {
                     Some(Effect::SendPiece { to, message: self.server.serve(&fetch)? })
                 }
-                Some(StoreJob::Install(step)) => match self.installer.step(step)? {
-                    InstallOutcome::Nothing => None,
-                    InstallOutcome::Taken(taken) => {
-                        Some(Effect::Core(Action::ChunkInstalled(taken)))
-                    }
-                    InstallOutcome::Ready(ready) => Some(Effect::State(StateJob::Install(ready))),
-                },
+                Some(StoreJob::Install(step)) => self.install(step)?,
             }
         };
         Ok(effect.into_iter().collect())
+    }
+
+    fn install(&mut self, step: InstallStep) -> Result<Option<Effect>, StorageError> {
+        if let InstallStep::Chunk(chunk) = &step
+            && self.installer.reserve(chunk)? > 0
+        {
+            let (group, index) = (chunk.group, chunk.meta_index);
+            return Ok(Some(Effect::Core(Action::SnapshotTooLarge { group, index })));
+        }
+        Ok(match self.installer.step(step)? {
+            InstallOutcome::Nothing => None,
+            InstallOutcome::Taken(taken) => Some(Effect::Core(Action::ChunkInstalled(taken))),
+            InstallOutcome::Ready(ready) => Some(Effect::State(StateJob::Install(ready))),
+        })
     }
 }

@@ -13,6 +13,7 @@ pub use histogram::Histogram;
 pub use page::{Page, Type};
 pub use text::PeerNow;
 
+use super::full_disk::DiskReport;
 use super::shared::lock;
 use crate::io::Mono;
 use crate::multiraft::apply::AppliedBatch;
@@ -41,6 +42,7 @@ pub struct Metrics {
     pub defragments: AtomicU64,
     /// When the oldest entry that the store file lacks was applied.
     behind_since: Mutex<Option<Mono>>,
+    disk_report: Mutex<DiskReport>,
     pub proposals_failed: AtomicU64,
     pub slow_applies: AtomicU64,
     /// Ticks of a leader that came so late that followers may have begun to doubt it.
@@ -145,6 +147,7 @@ impl Default for Metrics {
             defragment: Histogram::new(0.1, 13),
             defragments: AtomicU64::new(0),
             behind_since: Mutex::default(),
+            disk_report: Mutex::default(),
             proposals_failed: AtomicU64::new(0),
             slow_applies: AtomicU64::new(0),
             late_heartbeats: AtomicU64::new(0),
@@ -182,6 +185,15 @@ impl Metrics {
         so_far.requests += written.requests;
         so_far.compaction += written.compaction;
         so_far.defragmentation += written.defragmentation;
+    }
+
+    /// Returns the report before it.
+    pub fn set_disk(&self, report: DiskReport) -> DiskReport {
+        std::mem::replace(&mut lock(&self.disk_report), report)
+    }
+
+    pub fn disk_report(&self) -> DiskReport {
+        *lock(&self.disk_report)
     }
 
     pub fn set_file_behind_since(&self, since_ms: Option<u64>) {

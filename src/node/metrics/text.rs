@@ -82,10 +82,37 @@ impl Metrics {
         lanes: &Lanes,
     ) {
         self.disk(page);
+        self.disk_space(page);
         self.member(page);
         self.so_far(page);
         self.peers(page, local, now);
         long_reads(page, lanes);
+    }
+
+    fn disk_space(&self, page: &mut Page) {
+        let report = self.disk_report();
+        let files = [
+            ("store", report.store_free_bytes, report.store_lacks_bytes),
+            ("wal", report.wal_free_bytes, report.wal_lacks_bytes),
+        ];
+        let name = "quorate_disk_available_bytes";
+        page.family(name, Type::Gauge, "Space that the store or the WAL can still use.");
+        files.iter().for_each(|(file, free, _)| page.value(name, &[("file", file)], free));
+        let name = "quorate_disk_full";
+        page.family(
+            name,
+            Type::Gauge,
+            "1 while this member refuses writes because the disk is full.",
+        );
+        for (file, _, lacks) in files {
+            page.value(name, &[("file", file)], u8::from(lacks > 0));
+        }
+        page.one(
+            "quorate_checkpoint_missing_bytes",
+            Type::Gauge,
+            "Space that a checkpoint is waiting for; 0 if none is held back.",
+            report.checkpoint_lacks_bytes,
+        );
     }
 
     fn disk(&self, page: &mut Page) {

@@ -25,6 +25,20 @@ impl Ways {
                     "there is room again: disarming the alarm NOSPACE"
                 );
             }
+            Told::Disk(report) => match metrics.set_disk(report) {
+                before if before.condition() == report.condition() => {}
+                _ if report.is_full() => tracing::warn!(
+                    "store-free-bytes" = report.store_free_bytes,
+                    "wal-free-bytes" = report.wal_free_bytes,
+                    "{report}"
+                ),
+                _ => tracing::info!("the disk has room again; this member accepts writes"),
+            },
+            Told::SnapshotTooLarge(group) => tracing::warn!(
+                keyspace = telling.keyspace(group),
+                "no room for the leader's snapshot; the store's disk must hold a second copy of the keyspace. \
+                 Free space on it; the transfer is retried"
+            ),
             Told::Offered { group, to, meta } => {
                 metrics.snapshot_send_begun(group, to, self.shared.io.clock.now());
                 telling.snapshot_offered(group, to, &meta);

@@ -3,6 +3,7 @@
 mod boots;
 pub(crate) mod cluster;
 mod file_age;
+mod full_disk;
 mod neighbours;
 mod rest;
 pub mod restores;

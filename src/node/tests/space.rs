@@ -127,7 +127,8 @@ fn what_only_memory_holds_has_its_place_on_the_disk() {
     assert!((10..500).contains(&taken), "{taken} of 100 KB each into 8 MB");
     // The store writes what it has taken.
     cluster.run(3_000);
-    let free = capacity - disk.used_bytes();
+    let free = capacity - disk.used_bytes()
+        + cluster.member(id).state.applier.store().reserve_file_bytes();
     assert!(free >= RESERVE / 4 * 3, "{free} left of a reserve of {RESERVE}");
 }
 

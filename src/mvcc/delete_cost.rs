@@ -1,0 +1,147 @@
+//! Estimates the disk space that deleting keys needs.
+//!
+//! A deletion frees nothing until it is compacted. It adds a tombstone for each key, and the next checkpoint writes
+//! a copy of each leaf that it changes. The estimates are meant to be too high rather than too low. They decide only
+//! whether a command is proposed, never what it does.
+
+use super::key::lease_key;
+use super::keyspace::Keyspace;
+use crate::types::command::{Command, RequestOp};
+use crate::types::{KeyRange, LeaseId, StorageError};
+
+const LEAF_BYTES: u64 = 8 << 10;
+/// The leaves at the edges of a range and the paths above them.
+const RANGE_BYTES: u64 = 3 * LEAF_BYTES;
+
+/// A tombstone and a head, each in a leaf that may be half full.
+fn key_bytes(key: &[u8]) -> u64 {
+    4 * (key.len() as u64 + 64)
+}
+
+/// The keys that a command may delete, in either branch of a transaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Deletion {
+    ranges: Vec<KeyRange>,
+    leases: Vec<LeaseId>,
+}
+
+/// What a deletion needs, as far as it was counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeleteCost {
+    /// Counting stops once this exceeds the limit and there is more than one key.
+    pub bytes: u64,
+    pub keys: u64,
+    /// How many of the first keys fit into half of the limit.
+    pub keys_in_half: u64,
+}
+
+impl Deletion {
+    /// `None` if the command deletes no key.
+    pub fn of(command: &Command) -> Option<Deletion> {
+        let mut deletion = Deletion::default();
+        match command {
+            Command::DeleteRange(request) => deletion.ranges.push(request.range.clone()),
+            Command::Txn(txn) => deletion.add(txn.success.iter().chain(&txn.failure)),
+            Command::LeaseRevoke { ids, .. } => deletion.leases.clone_from(ids),
+            _ => {}
+        }
+        (!deletion.ranges.is_empty() || !deletion.leases.is_empty()).then_some(deletion)
+    }
+
+    fn add<'a>(&mut self, ops: impl Iterator<Item = &'a RequestOp>) {
+        for op in ops {
+            match op {
+                RequestOp::DeleteRange(request) => self.ranges.push(request.range.clone()),
+                RequestOp::Txn(txn) => self.add(txn.success.iter().chain(&txn.failure)),
+                RequestOp::Put(_) | RequestOp::Range(_) => {}
+            }
+        }
+    }
+
+    /// The cost of deleting single keys, which needs no look at the keyspace. `None` for ranges and leases.
+    pub fn cost_of_single_keys(&self) -> Option<u64> {
+        let is_single = self.leases.is_empty() && self.ranges.iter().all(KeyRange::is_single);
+        is_single.then(|| self.ranges.iter().map(|it| RANGE_BYTES + key_bytes(&it.key)).sum())
+    }
+
+    /// More than any deletion costs in a keyspace that takes `held_bytes`.
+    pub fn cost_at_most(held_bytes: u64) -> u64 {
+        held_bytes.saturating_mul(8).saturating_add(RANGE_BYTES)
+    }
+}
+
+struct Counter {
+    cost: DeleteCost,
+    limit: u64,
+    /// What is left of the tree whose leaves are changed in no particular order.
+    scattered_left: u64,
+}
+
+impl Counter {
+    fn count(&mut self, bytes: u64) {
+        let scattered = self.scattered_left.min(LEAF_BYTES);
+        self.scattered_left -= scattered;
+        self.cost.bytes += bytes + scattered;
+        self.cost.keys += 1;
+        self.cost.keys_in_half += u64::from(self.cost.bytes <= self.limit / 2);
+    }
+
+    fn is_over(&self) -> bool {
+        self.cost.bytes > self.limit && self.cost.keys > 1
+    }
+}
+
+impl Keyspace {
+    /// Counts what `deletion` needs, up to about `limit` bytes.
+    pub fn delete_cost(&self, deletion: &Deletion, limit: u64) -> Result<DeleteCost, StorageError> {
+        // Keys of a range are scattered over the leases, and keys of a lease over the key tree.
+        let by_key = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
+        let scattered_left =
+            if deletion.leases.is_empty() { self.lease_keys.bytes() } else { by_key };
+        let mut counter = Counter { cost: DeleteCost::default(), limit, scattered_left };
+        let mut heads = self.by_key.parts()[0].view().cursor();
+        for range in deletion.ranges.iter().filter(|range| !range.is_empty_range()) {
+            heads.seek(&range.key)?;
+            let is_inside = |key: &[u8]| match range.is_single() {
+                true => key == range.key,
+                false => range.is_from_key() || key < &range.end[..],
+            };
+            // Tombstones between live keys are copied with their leaves.
+            let mut passed = RANGE_BYTES;
+            while !counter.is_over()
+                && let Some((key, _, live)) = heads.next()?
+                && is_inside(&key)
+            {
+                if live {
+                    counter.count(std::mem::take(&mut passed) + key_bytes(&key));
+                } else {
+                    passed = passed.max((passed + key_bytes(&key) / 2).min(LEAF_BYTES));
+                }
+            }
+        }
+        let mut attachments = self.lease_keys.view().cursor();
+        for &lease in &deletion.leases {
+            let prefix = lease_key(lease);
+            attachments.seek(&prefix)?;
+            while !counter.is_over()
+                && let Some((key, _, _)) = attachments.next()?
+                && key.starts_with(&prefix)
+            {
+                counter.count(key_bytes(&key));
+            }
+        }
+        Ok(counter.cost)
+    }
+
+    /// What the expiry of all leases would need. Nobody can refuse that.
+    pub fn expiry_cost(&self) -> u64 {
+        let keys = self.lease_keys.len();
+        let by_key: u64 = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
+        2 * self.lease_keys.bytes() + 64 * keys + by_key.min(keys * LEAF_BYTES)
+    }
+
+    /// Releases the roots that paged lists have pinned. They only save time, and keep pages from being reused.
+    pub fn release_pins(&self) {
+        self.pins.expire(u64::MAX);
+    }
+}

@@ -1,0 +1,170 @@
+//! Real file systems without a free byte: the store's, the WAL's, and one member's of three.
+
+use super::{SmallDisk, newest_revision, until};
+use crate::client::Client;
+use crate::harness::{Cluster, Member, TempDir, have_etcdctl, http_get};
+use quorate::api::proto::etcdserverpb as pb;
+use std::io::Write as _;
+use std::path::PathBuf;
+
+const EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
+
+/// `None` if the test cannot run here.
+fn small_disk(dir: &TempDir, megabytes: u32) -> Option<SmallDisk> {
+    let disk = SmallDisk::new(dir.path(), megabytes);
+    if disk.is_none() {
+        println!("SKIPPED a full disk: a small file system can only be mounted by root");
+    }
+    disk.filter(|_| have_etcdctl("a full disk"))
+}
+
+/// Fills the disk with another file, and returns its path.
+fn fill(disk: &SmallDisk) -> PathBuf {
+    let path = disk.0.join("filler");
+    let mut file = std::fs::File::create(&path).expect("a file");
+    while file.write_all(&[1; 1 << 16]).is_ok() {}
+    path
+}
+
+/// Waits until the member holds the space that it keeps for a full disk.
+async fn has_reserves(data_dir: &std::path::Path, wal_dir: &std::path::Path) {
+    let is_spare = |it: std::fs::DirEntry| it.file_name().to_string_lossy().starts_with("spare-");
+    until("the member has a reserve file and a spare segment", || async {
+        std::fs::read_dir(wal_dir).expect("a WAL").flatten().any(is_spare)
+            && data_dir.join("member/snap/reserve").exists()
+    })
+    .await;
+}
+
+fn has_metric(member: &Member, line: &str) -> bool {
+    http_get(&member.client(), "/metrics").expect("metrics").1.lines().any(|it| it == line)
+}
+
+fn key(n: usize) -> String {
+    format!("k/{n:06}{}", "x".repeat(2_000))
+}
+
+#[tokio::test]
+async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
+    const KEYS: usize = 20_000;
+    let dir = TempDir::new("large-deletion");
+    let Some(disk) = small_disk(&dir, 400) else { return };
+    let mut cluster = Cluster::prepare("large-deletion-log", 1, &[]);
+    let (member, data_dir) = (&mut cluster.members[0], disk.0.join("data"));
+    member.set_flag("--data-dir", &data_dir.display().to_string());
+    member.start();
+    member.serves();
+    let (client, ctl) = (Client::new(&member.client()), member.ctl());
+    for from in (0..KEYS).step_by(100) {
+        let put = |n| pb::PutRequest { key: key(n).into(), ..Default::default() };
+        let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };
+        let success = (from..from + 100).map(op).collect();
+        client.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("there is room");
+    }
+    has_reserves(&data_dir, &data_dir.join("member/wal")).await;
+    until("all is saved", || async { has_metric(member, "quorate_store_file_age_seconds 0") })
+        .await;
+    fill(&disk);
+    until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
+    member.kill();
+    member.start();
+    // Not `serves`: the alarm makes `/health` fail.
+    until("it is back", || async { client.all("none").await.is_ok() }).await;
+
+    let (mut from, mut batch, mut refusals) = (0, KEYS, 0);
+    while from < KEYS {
+        let ran = ctl.run(&["del", &key(from), &key(from + batch)]);
+        if ran.code == 0 {
+            from += batch;
+        } else {
+            ran.fails("quorate: not enough disk space for this deletion: ");
+            let advice = ran.stderr.rsplit_once("delete at most ").map(|(_, rest)| rest);
+            batch = advice.and_then(|rest| rest.split(' ').next()?.parse().ok()).unwrap_or(batch);
+            refusals += 1;
+            assert!(refusals < 50, "the advice leads nowhere: {}", ran.stderr);
+        }
+        ctl.run(&["compact", "--physical", &newest_revision(&ctl)]);
+    }
+    assert!(refusals > 0, "the disk had no room for all tombstones");
+    assert_eq!(client.all("k/").await.expect("a range").count, 0);
+    until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
+}
+
+#[tokio::test]
+async fn a_full_wal_disk_raises_the_alarm_until_it_has_room() {
+    let dir = TempDir::new("full-wal");
+    let Some(disk) = small_disk(&dir, 128) else { return };
+    let wal_dir = disk.0.join("wal");
+    let cluster =
+        Cluster::start("full-wal-data", 1, &[&format!("--wal-dir={}", wal_dir.display())]);
+    let member = &cluster.members[0];
+    let (client, ctl) = (Client::new(&member.client()), member.ctl());
+    client.put("key", "v").await.expect("there is room");
+    has_reserves(&member.data_dir, &wal_dir).await;
+    let filler = fill(&disk);
+    until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
+    assert_eq!(client.put("more", "v").await.expect_err("no room").message(), EXCEEDED);
+    assert!(has_metric(member, "quorate_disk_full{file=\"wal\"} 1"));
+    assert!(has_metric(member, "quorate_disk_full{file=\"store\"} 0"));
+    assert_eq!(ctl.ok(&["del", "key"]), "1\n");
+    std::fs::remove_file(filler).expect("it is there");
+    until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
+    // More than the disk holds goes through it.
+    let value = "v".repeat(1 << 20);
+    for _ in 0..160 {
+        until("a put is accepted", || async { client.put("large", &value).await.is_ok() }).await;
+    }
+}
+
+#[tokio::test]
+async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
+    let dir = TempDir::new("one-full");
+    let Some(disk) = small_disk(&dir, 256) else { return };
+    let mut cluster = Cluster::prepare("one-full-others", 3, &[]);
+    let data_dir = disk.0.join("data");
+    cluster.members[0].set_flag("--data-dir", &data_dir.display().to_string());
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_ready();
+    let (clients, full) = (Client::of(&cluster), &cluster.members[0]);
+    let id = clients[0].status().await.expect("a status").header.expect("a header").member_id;
+    until("the first member leads", || async {
+        for client in &clients[1..] {
+            let _ = client.move_leader(id).await;
+        }
+        clients[0].leads().await
+    })
+    .await;
+    has_reserves(&data_dir, &data_dir.join("member/wal")).await;
+    let filler = fill(&disk);
+    until("another member leads", || async {
+        clients[1].leads().await || clients[2].leads().await
+    })
+    .await;
+
+    let value = "v".repeat(500_000);
+    for n in 0..80 {
+        clients[1 + n % 2].put(&format!("k/{n}"), &value).await.expect("two members have room");
+    }
+    assert_eq!(clients[0].put("more", "v").await.expect_err("no room").message(), EXCEEDED);
+    assert_eq!(cluster.members[1].ctl().ok(&["alarm", "list"]), "");
+    full.says(&["NOSPACE on this member", "stopped replicating"]);
+    let errors = clients[0].status().await.expect("a status").errors;
+    assert!(
+        errors.iter().any(|it| it.starts_with("quorate: NOSPACE on this member")),
+        "{errors:?}"
+    );
+    assert!(has_metric(full, "quorate_disk_full{file=\"store\"} 1"));
+    let diagnosis = std::process::Command::new(crate::harness::server_binary())
+        .args(["ctl", "--endpoints", &cluster.endpoints(), "diagnose"])
+        .output()
+        .expect("the tool runs");
+    let diagnosis = String::from_utf8_lossy(&diagnosis.stdout);
+    assert!(diagnosis.contains("the disk of its store needs"), "{diagnosis}");
+
+    std::fs::remove_file(filler).expect("it is there");
+    until("it accepts writes again", || async { clients[0].put("again", "v").await.is_ok() }).await;
+    let (key, range_end) = ("k/".into(), "k0".into());
+    let count = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+    assert_eq!(clients[0].range(count).await.expect("a range").count, 80);
+    full.says(&["the disk has room again"]);
+}
