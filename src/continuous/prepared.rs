@@ -1,6 +1,6 @@
 //! A chosen state, downloaded to scratch files, from which a restore reads synchronously.
 
-use super::format::Change;
+use super::format::{Change, DEFAULT};
 use super::restore::Report;
 use super::store::{Location, ScratchFile};
 use super::{Error, base};
@@ -8,14 +8,18 @@ use crate::backup::{KeyspaceMeta, Replay};
 use crate::btree::Store;
 use crate::io::File;
 use crate::mvcc::Keyspace;
+use crate::node::membership::keyspace_id;
 use crate::node::restore::{RestoreError, RestoreSource};
 use crate::types::load::Version;
-use crate::types::{GroupId, KeyspaceInfo};
+use crate::types::{ClusterId, GroupId, KeyspaceInfo};
 use bytes::Bytes;
 use prost::Message;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+
+/// Groups are numbered in the order of their creation. Keyspaces not found among this many get later numbers.
+const GROUP_SEARCH_MAX: u64 = 1 << 22;
 
 /// Everything that a restore needs. The scratch files are removed when it is dropped.
 pub struct Prepared {
@@ -32,6 +36,8 @@ pub(super) struct Part {
     pub base: Arc<ScratchFile>,
     /// Where the keyspace is in the base.
     pub group: GroupId,
+    /// The group that it had in its cluster, and gets in the restored one.
+    pub restored_group: GroupId,
     /// Its changes after the base.
     pub extents: Vec<Extent>,
     pub target: KeyspaceMeta,
@@ -68,6 +74,26 @@ impl Spool {
         self.length += bytes.len() as u64;
         Ok(Extent { range: start..self.length, checksum: crc32fast::hash(&bytes) })
     }
+}
+
+/// The group of each keyspace, by the ID that was derived from it.
+///
+/// Signed tokens name a keyspace by that ID. If a cluster were restored under its old ID with its groups in
+/// another order, one tenant's tokens would be valid in another's keyspace.
+pub(super) fn original_groups(
+    cluster: u64,
+    ids: impl Iterator<Item = u64>,
+) -> BTreeMap<u64, GroupId> {
+    let mut wanted: BTreeSet<u64> = ids.filter(|id| *id != DEFAULT).collect();
+    let mut groups = BTreeMap::from([(DEFAULT, GroupId::ROOT)]);
+    let mut group = GroupId::ROOT;
+    while !wanted.is_empty() {
+        group.0 += 1;
+        let id = keyspace_id(ClusterId(cluster), group).0;
+        let found = if group.0 <= GROUP_SEARCH_MAX { wanted.take(&id) } else { wanted.pop_first() };
+        groups.extend(found.map(|id| (id, group)));
+    }
+    groups
 }
 
 fn read_versions(file: &dyn File, extent: &Extent) -> Result<Vec<Version>, RestoreError> {
@@ -108,7 +134,9 @@ impl Prepared {
     }
 
     fn groups(&self) -> impl Iterator<Item = (GroupId, &Part)> {
-        (GroupId::ROOT.0..).map(GroupId).zip(&self.parts)
+        // A keyspace that was selected alone becomes the default one.
+        let named = self.parts[1..].iter().map(|part| (part.restored_group, part));
+        named.chain([(GroupId::ROOT, &self.parts[0])]).collect::<BTreeMap<_, _>>().into_iter()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name};
 use super::history::{History, Run, histories};
-use super::prepared::{Part, Prepared, Spool};
+use super::prepared::{Part, Prepared, Spool, original_groups};
 use super::store::Location;
 use super::timeline::Point;
 use super::{Error, TOLERANCE, base, format_time, format1, millis};
@@ -318,6 +318,7 @@ async fn download(
 
     let warnings = shortcomings.into_iter().map(|(text, _)| text).collect();
     let mut report = Report { history: history.name.clone(), warnings, ..Report::default() };
+    let groups = original_groups(history.cluster_id(), chosen.iter().map(|(id, _)| *id));
     let (mut parts, mut wanted) = (Vec::new(), BTreeMap::new());
     for &(id, keyspace) in &chosen {
         let (name, base) = (&keyspace.settings.name, keyspace.base.expect("filtered above"));
@@ -343,7 +344,16 @@ async fn download(
         wanted.insert((id, base.chain), (parts.len(), base.revision));
         let (info, replicas) = (keyspace.settings.info(), keyspace.settings.replicas);
         let (group, extents) = (GroupId::ROOT, Vec::new());
-        parts.push(Part { info, replicas, base: Arc::new(file), group, extents, target });
+        let (base_file, restored_group) = (Arc::new(file), groups[&id]);
+        parts.push(Part {
+            info,
+            replicas,
+            base: base_file,
+            group,
+            restored_group,
+            extents,
+            target,
+        });
         report.keyspaces.push(KeyspaceReport {
             name: name.clone(),
             revision: keyspace.revision,
@@ -416,8 +426,15 @@ pub(super) async fn download_format1(
         let (target, mut time_ms) = (snapshot.keyspace_meta(group)?, chain.base.time_ms());
         let (name, base_revision) = (info.name.clone(), target.revision);
         let replicas = replicas.get(&group).copied().unwrap_or(0);
-        let mut part =
-            Part { info, replicas, base: file.clone(), group, extents: Vec::new(), target };
+        let mut part = Part {
+            info,
+            replicas,
+            base: file.clone(),
+            group,
+            restored_group: group,
+            extents: Vec::new(),
+            target,
+        };
         if group == GroupId::ROOT {
             for object in &chain.after {
                 let changes = object.changes(location, history).await?;

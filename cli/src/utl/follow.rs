@@ -18,6 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// etcd closes a silent connection that is pinged more often than every 5 s. gRPC's Go client has this minimum too.
+const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
+
 #[derive(Subcommand)]
 pub enum Backup {
     /// Write snapshots of all keyspaces of a running cluster, and then their changes as they happen
@@ -236,6 +239,7 @@ impl Follow {
             |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
         let mut connection = self.connection.clone();
         connection.ask_password("Password: ")?;
+        connection.keepalive_time = connection.keepalive_time.max(KEEPALIVE_TIME_MIN);
         let (mut interrupt, mut terminate) =
             (handler(SignalKind::interrupt())?, handler(SignalKind::terminate())?);
         let stop = async {

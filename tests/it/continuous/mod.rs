@@ -69,9 +69,12 @@ fn all_keyspaces_are_restored_as_of_one_time() {
         ctl --keyspace idle put last word; ctl $root keyspace suspend idle
         ctl $root keyspace delete gone --now; ctl $root keyspace delete again --now
         ctl $root keyspace create again; ctl --keyspace again put second 2
-        unfollow; once $root; quorate utl backup verify kept; down
+        ids() { ctl $root keyspace list -w json | grep -io '"cluster_id":[0-9]*'; }
+        unfollow; once $root; quorate utl backup verify kept; before=$(ids); down
 
         restore two; ETCDCTL_USER=root:pw up two
+        # Signed tokens are bound to these.
+        test "$(ids)" = "$before"
         refused "user name is empty" ctl get k
         test "$(value $shop k)" = late; has ann ctl $shop user list
         has 50000000 ctl $root keyspace list shop -w json; has '"keys":77' ctl $root keyspace list shop -w json
@@ -304,6 +307,19 @@ fn etcd_is_followed_without_writing_to_its_log() {
         restore two; up two; test "$(keys) $(ctl user list)" = "k ann"; has "TTL(900s)" ctl lease timetolive $lease
     "#;
     script("continuous-etcd", "127.3.71", &format!("server={}\n{commands}", etcd.display()));
+}
+
+/// More than the process buffers, and more than HTTP/2's default window on each watch.
+#[test]
+fn a_large_backlog_in_several_keyspaces_is_caught_up() {
+    let commands = r#"
+        up one --unsafe-no-fsync; for name in a b c d; do ctl keyspace create $name; done; once
+        head -c 1000000 /dev/zero | tr '\0' x >large
+        for name in a b c d; do for n in $(seq 9); do ctl --keyspace $name put k$n <large; done; done
+        once; test "$(count '*.base.gz')" = 5
+        ctl keyspace restore copy kept --from c; test "$(ctl --keyspace copy get k --prefix | wc -c)" -gt 9000000
+    "#;
+    script("continuous-backlog", "127.3.74", commands);
 }
 
 #[test]
