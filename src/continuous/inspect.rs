@@ -106,15 +106,15 @@ async fn describe(
         segments.chain(history.bases.iter().map(|(it, bytes)| (it.1.time_ms, *bytes))).collect();
     let newest = state.keyspaces.get(&DEFAULT).map_or(0, |default| default.revision);
     let mut bases = timeline.bases.into_iter().enumerate().peekable();
-    while let Some((index, (base, last_revision))) = bases.next() {
+    while let Some((index, (base, reach))) = bases.next() {
         let next_ms = bases.peek().map(|(_, (next, _))| next.time_ms);
         let period = if index == 0 { 0 } else { base.time_ms }..next_ms.unwrap_or(u64::MAX);
         listing.bases.push(BaseListing {
             format: 2,
-            first_revision: base.revision,
-            last_revision: last_revision.unwrap_or(newest),
-            from_ms: base.time_ms,
-            until_ms: next_ms.unwrap_or(run.until_ms),
+            first_revision: reach.first_revision,
+            last_revision: reach.last_revision.unwrap_or(newest),
+            from_ms: reach.from_ms,
+            until_ms: next_ms.unwrap_or(run.until_ms).max(reach.from_ms),
             bytes: sizes
                 .iter()
                 .filter(|(time_ms, _)| period.contains(time_ms))

@@ -210,11 +210,12 @@ impl Journal {
             liveness.problem = Some("the backup is behind the cluster".to_string());
             return;
         }
-        let had_failed = liveness.failures > 0;
+        let had_failed =
+            liveness.failures > 0 || liveness.confirmed_ms > 0 && liveness.problem.is_some();
         *liveness = Liveness { probed, confirmed_ms: time_ms, ..Liveness::default() };
         let keyspace = &self.state.keyspaces[&id];
-        if keyspace.stall.is_some() {
-            if had_failed {
+        if let Some(stall) = &keyspace.stall {
+            if had_failed && stall.since_ms > 0 {
                 self.messages
                     .push(format!("keyspace {} is followed again", keyspace.settings.name));
             }

@@ -28,8 +28,18 @@ pub struct Span {
 pub struct Timeline {
     pub covered: Vec<Span>,
     pub outages: Vec<Outage>,
-    /// The default keyspace's bases, each with the last revision reached from it, if it has a successor.
-    pub bases: BTreeMap<Base, Option<i64>>,
+    /// Of the default keyspace.
+    pub bases: BTreeMap<Base, Reach>,
+}
+
+/// What can be restored from a base.
+#[derive(Debug)]
+pub struct Reach {
+    /// Later than the base's own if the states before have expired.
+    pub first_revision: i64,
+    pub from_ms: u64,
+    /// Absent if the base has no successor.
+    pub last_revision: Option<i64>,
 }
 
 /// The state of a history at one moment.
@@ -77,10 +87,16 @@ impl History {
                         continue;
                     };
                     let replaced = state.keyspaces.get(&DEFAULT).and_then(|it| it.base);
-                    if let (Entry::Base(new), DEFAULT, Some(old)) =
-                        (entry, record.keyspace, replaced)
-                    {
-                        walk.timeline.bases.insert(old, Some(new.previous_revision));
+                    if let (Entry::Base(new), DEFAULT) = (entry, record.keyspace) {
+                        let bases = &mut walk.timeline.bases;
+                        if let Some(old) = replaced.and_then(|old| bases.get_mut(&old)) {
+                            old.last_revision = Some(new.previous_revision);
+                        }
+                        let (first_revision, from_ms) = (new.base.revision, new.base.time_ms);
+                        bases.insert(
+                            new.base,
+                            Reach { first_revision, from_ms, last_revision: None },
+                        );
                     }
                     state.apply(record, name.sequence);
                     walk.step(state, record.time_ms);
@@ -255,8 +271,12 @@ impl Walk<'_> {
         } else {
             self.close_span(time_ms.saturating_sub(1));
         }
-        if let Some(base) = state.keyspaces.get(&DEFAULT).and_then(|it| it.base) {
-            self.timeline.bases.entry(base).or_default();
+        if let Some(default) = state.keyspaces.get(&DEFAULT)
+            && let Some(base) = default.base
+        {
+            let reach =
+                Reach { first_revision: default.revision, from_ms: time_ms, last_revision: None };
+            self.timeline.bases.entry(base).or_insert(reach);
         }
         // Only while the default keyspace is covered: otherwise the whole cluster was out of reach.
         let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|it| it.is_covered());

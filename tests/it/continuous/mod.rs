@@ -132,6 +132,10 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
         for base in $(awk '/^history/ && $4 > 2 { print $4 - 1 }' listed | sort -u); do
           has "revision $base\$" restore at-$base --to-revision $base
         done
+        # After pruning, the oldest revision that is listed can still be restored.
+        up one; ctl put k v; once; ctl put k v; once --keep 0
+        oldest=$(quorate utl backup list kept | awk 'NR == 1 { print $4 }')
+        has "revision $oldest\$" restore oldest --to-revision $oldest
     "#;
     script("continuous-bases", "127.3.62", commands);
 }
