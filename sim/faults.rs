@@ -77,7 +77,7 @@ faults! {
     LogStall "log-stall": "single syncs of anybody's log take 50 ms to 10 s, and only what has to waits for them",
     ApplyStall "apply-stall": "anybody applies nothing for 50 ms to 10 s, while its core goes on",
     IoError "io-error": "one operation of any kind fails: the member stops, and nothing rests on what has failed",
-    NoSpace "no-space": "a disk fills up and is emptied later: the member stops without applying anything by halves",
+    NoSpace "no-space": "a disk fills up and is emptied later: the member holds back its writes and does not stop",
     BitRot "bit-rot": "bits of what was synced are flipped: never served, never cut off; the member says where and stops",
     LatentSector "latent-sector": "a sector of what was synced cannot be read any more; as bit-rot",
     ZeroedPage "zeroed-page": "a page of what was synced is all zeros; as bit-rot",
@@ -120,6 +120,11 @@ faults! {
     Garbled "garbled": "a bit changes between two members: the stream ends, and nothing else comes of it",
     Stranger "stranger": "somebody who is no member calls at a peer address with rubbish, silence or another version",
     WallJump "wall-jump": "the wall clock jumps by hours: nothing that is promised may depend on it",
+    Operator "operator": "an operator backs up, loses and restores a cluster under writes; it matters with each restore",
+    WrongFlags "wrong-flags": "the operator starts a member with a wrong flag; it matters when the start is refused",
+    MixedRestore "mixed-restore": "the operator restores one member from another backup than its peers, or not at all",
+    Takeover "takeover": "the operator restores a member with etcd's tool, and the member converts the directory",
+    BackupOutage "backup-outage": "the operator's continuous backup is killed or stopped, or its object store is down",
 }
 
 impl Fault {
@@ -127,6 +132,7 @@ impl Fault {
     pub fn is_of_servers(self) -> bool {
         use Fault::*;
         matches!(self, Stop | LostAnswer | Garbled | Stranger | WallJump)
+            || matches!(self, Operator | WrongFlags | MixedRestore | Takeover | BackupOutage)
     }
 
     /// Whether a configuration becomes another one by it.

@@ -80,7 +80,7 @@ rules! {
     "token-undead": "a token stands for nobody once its user is gone, has another password, or users do not count",
     "wrong-kind": "an answer is of the kind of its question",
     "wrong-alarm": "nobody is refused for an alarm that was never raised",
-    "refused-for-space": "what adds nothing is never refused for want of room",
+    "refused-for-space": "a request that adds nothing is refused for lack of space only on a full disk",
     "over-quota": "what a member holds keeps to the quota, but for what was on its way",
     "alarm-stays": "the alarm of a member that has room ends by itself",
     "room-refused": "who has made room is let in again",
@@ -171,6 +171,9 @@ rules! {
     "not-alone": "who was made the only member knows of no other",
     "restored-content": "a restored member has what was committed at its revision",
     "restore-no-service": "a restored cluster serves",
+    "operator-state": "a start or a restore yields exactly the state that it names, with every keyspace that it does not report missing",
+    "operator-refused": "a sound directory, backup file or covered time is not refused",
+    "refusal-destroys": "a start or a restore that fails changes no byte",
     "unwanted-stop": "no member stops by itself without a reason",
     "silent-stop": "a server that is failed by its disk says so",
     // Service.

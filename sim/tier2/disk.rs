@@ -100,6 +100,12 @@ impl Disk for SimDisk {
         self.done(Op::Unlink, path, 0);
         unlinked
     }
+    fn remove_dir(&self, dir: &Path) -> Result<(), StorageError> {
+        self.alive("rmdir", dir)?;
+        let removed = self.disk.remove_dir(dir);
+        self.done(Op::Unlink, dir, 0);
+        removed
+    }
     fn sync_dir(&self, dir: &Path) -> Result<(), StorageError> {
         self.alive("fsync", dir)?;
         let synced = self.disk.sync_dir(dir);

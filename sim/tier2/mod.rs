@@ -7,7 +7,8 @@
 //! services. The checkers are tier 1's where they can be: the log is seen through what members are
 //! about to apply, and every answer is compared with the reference model.
 //!
-//! Read first: `world` (machines and processes), `net`, `process`, then `judge`, `chaos`.
+//! Read first: `world` (machines and processes), `net`, `process`, then `judge`, `chaos`. Half of the seeds
+//! go on with `operator`, which backs up, loses and restores a second cluster.
 
 mod chaos;
 mod clients;
@@ -18,6 +19,7 @@ mod first_instant;
 mod judge;
 mod log;
 mod net;
+mod operator;
 mod plan;
 mod process;
 mod race;
@@ -52,6 +54,7 @@ pub fn self_check() {
     watch::self_check();
     chaos::self_check();
     first_instant::self_check();
+    operator::self_check();
     stranger::self_check();
     tenants::self_check();
 }
@@ -70,6 +73,11 @@ pub async fn play(job: Job) -> Outcome {
     }
     for host in world.hosts() {
         world.kill(host, false);
+    }
+    if world.plan.on(Fault::Operator) && !story.is_broken() {
+        let world = World::new(operator::plan(&world.plan), story.clone(), world.heard.clone());
+        story.check(operator::run(world.clone()).await);
+        world.hosts().for_each(|host| world.kill(host, false));
     }
     let (trace, events) = story.trace_hash();
     let acked = lock(&world.judge).history.acked();

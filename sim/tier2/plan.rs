@@ -30,6 +30,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::ClockDrift,
     Fault::WallJump,
     Fault::GroupCreate,
+    Fault::Operator,
 ];
 
 /// Those of them that are not done but are there all the time.
@@ -39,6 +40,7 @@ pub const STANDING: &[Fault] = &[
     Fault::ClockDrift,
     Fault::WallJump,
     Fault::GroupCreate,
+    Fault::Operator,
 ];
 
 /// The plan of one seed. Further keyspaces are made by `tenants`.

@@ -43,6 +43,14 @@ pub enum Role {
     Foreign,
     /// The member's flags on the data directory of another cluster's member.
     Misplaced,
+    /// Started by the operator, who judges what it serves and how it ends.
+    Operated,
+}
+
+impl Role {
+    fn is_member(self) -> bool {
+        matches!(self, Role::Member | Role::Operated)
+    }
 }
 
 pub struct Process {
@@ -63,6 +71,8 @@ pub struct Machine {
     pub end: Option<(Role, String)>,
     /// An act of the nemesis has this machine in hand.
     pub busy: bool,
+    /// Flags in addition to the usual ones, or in their place.
+    pub flags: BTreeMap<&'static str, String>,
     /// What its member has answered, by keyspace.
     pub served: BTreeMap<String, Served>,
 }
@@ -89,6 +99,7 @@ impl World {
             stopping: false,
             end: None,
             busy: false,
+            flags: BTreeMap::new(),
             served: BTreeMap::new(),
         };
         Arc::new(World {
@@ -147,7 +158,7 @@ impl World {
     /// The member's own door, for what no client may look at.
     pub fn node(&self, host: usize) -> Option<NodeHandle> {
         self.with(host, |machine| {
-            let process = machine.process.as_ref().filter(|p| p.role == Role::Member)?;
+            let process = machine.process.as_ref().filter(|p| p.role.is_member())?;
             Some(process.running.as_ref()?.handle.clone())
         })
     }
@@ -244,6 +255,7 @@ impl World {
         disk.clear_faults();
         disk.kill_process();
         let expected = match (&end, role) {
+            (_, Role::Operated) => true,
             (End::Member(Ended::Asked), _) => stopping,
             (End::Member(Ended::IncarnationRefused | Ended::OlderCopy { .. }), Role::Wiped) => true,
             (End::Refused(text), Role::Misplaced) => text.contains("belongs to"),
@@ -290,14 +302,16 @@ enum End {
 /// The life of one process, as `cli::serve` leads it.
 async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) -> End {
     let Some((config, plan)) = world.upgrade().map(|w| {
-        let config = flags(&w.plan, host, role);
+        let config = flags(&w.plan, host, role, w.with(host, |machine| machine.flags.clone()));
         (config, w.plan.clone())
     }) else {
         return End::Member(Ended::Asked);
     };
     let mut options = serve::startup_options(&config);
     options.boot = tuned(&plan, options.boot);
-    options.start.observer = Some(Arc::new(Tap { world: world.clone(), host, role }));
+    if role != Role::Operated {
+        options.start.observer = Some(Arc::new(Tap { world: world.clone(), host, role }));
+    }
     let running = match quorate::startup::start(&io, options).await {
         Ok(running) => Arc::new(running),
         Err(error) => return End::Refused(error.to_string()),
@@ -320,7 +334,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
                 process.running = Some(running.clone());
             }
         });
-        if role == Role::Member {
+        if role.is_member() {
             first_instant::connect(&world, host);
         }
     }
@@ -330,7 +344,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
 }
 
 /// The command line of the member on a machine.
-fn flags(plan: &Plan, host: usize, role: Role) -> Config {
+fn flags(plan: &Plan, host: usize, role: Role, extra: BTreeMap<&str, String>) -> Config {
     let url = |host| format!("http://{}", address(host));
     let cluster: Vec<String> =
         (0..plan.members).map(|host| format!("m{host}={}", url(host))).collect();
@@ -351,6 +365,7 @@ fn flags(plan: &Plan, host: usize, role: Role) -> Config {
         ("cache-bytes", plan.cache_bytes.max(1 << 20).to_string()),
         ("snapshot-count", plan.tail_entries.min(100_000).to_string()),
     ];
+    let flags: BTreeMap<&str, String> = flags.into_iter().chain(extra).collect();
     let args = flags.iter().map(|(name, value)| format!("--{name}={value}").into());
     match server_config(args, []) {
         Ok((config, _)) => config,
