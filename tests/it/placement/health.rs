@@ -69,8 +69,7 @@ fn a_member_without_a_replica_names_what_is_lost() {
         .fails("keyspace drain");
 
     third.kill();
-    let lost =
-        ["all serving/under-replicated", "fine serving", "pair no-quorum", "single no-replicas"];
+    let lost = ["all serving", "fine serving", "pair no-quorum", "single no-replicas"];
     let list = lists(first, &[], &lost);
     assert!(list.code == 0 && list.stdout.contains("fine, serving, 1, "), "{list:?}");
     assert!(ok(first, &["keyspace", "list", "single"]).starts_with("single, no-replicas, -, "));

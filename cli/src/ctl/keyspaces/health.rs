@@ -33,11 +33,10 @@ pub fn state(keyspace: &pb::Keyspace) -> State {
     keyspace.health.as_ref().map_or(State::Healthy, pb::KeyspaceHealth::state)
 }
 
-/// The PHASE column. Only a healthy keyspace is plain `serving`.
+/// The PHASE column. Scripts select keyspaces by `serving`, so an under-replicated one, which serves, keeps that value.
 pub fn phase(keyspace: &pb::Keyspace) -> String {
     match (keyspace.phase(), state(keyspace)) {
-        (Phase::Serving, State::Healthy) => "serving".to_string(),
-        (Phase::Serving, state @ State::UnderReplicated) => format!("serving/{}", label(state)),
+        (Phase::Serving, State::Healthy | State::UnderReplicated) => "serving".to_string(),
         (Phase::Serving, state) => label(state).to_string(),
         (phase, _) => phase.as_str_name().to_lowercase(),
     }
