@@ -99,7 +99,13 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     ok(member, &["put", "k", "of the default one"]);
     let made = ok(member, &["keyspace", "create", "team-7", "--quota=64MiB"]);
     assert!(made.starts_with("team-7, serving, 0, 1, "), "{made}");
-    assert_eq!(ok(member, &["keyspace", "create", "team-7", "--quota=64MiB"]), made, "once more");
+    // An empty keyspace takes its first page with the next checkpoint.
+    let without_size = |row: &str| {
+        let columns = row.split(", ").enumerate().filter(|(at, _)| *at != 4);
+        columns.map(|(_, column)| column.to_string()).collect::<Vec<_>>()
+    };
+    let again = ok(member, &["keyspace", "create", "team-7", "--quota=64MiB"]);
+    assert_eq!(without_size(&again), without_size(&made), "once more");
     ctl(member, &["keyspace", "create", "team-7"]).fails("a keyspace of this name exists");
     for name in ["default", "Team", "a.b"] {
         ctl(member, &["keyspace", "create", name]).fails("a keyspace's name has up to 63");
