@@ -26,7 +26,8 @@ const SWEPT_AT_ONCE: u64 = 2;
 pub struct Buffered {
     tree: Tree,
     buffer: Tree,
-    /// From how many bytes on the buffer is full. A tree of less than twice that is cheaper to write whole.
+    /// The most that the buffer may take. It also stays below a quarter of the tree, because a checkpoint may have
+    /// to write all of it. A tree of less than half this size is written whole.
     pub buffer_bytes: u64,
     /// The key at or after which the next values go home.
     hand: Vec<u8>,
@@ -66,7 +67,7 @@ impl Buffered {
         live: bool,
         was_live: bool,
     ) -> Result<(), StorageError> {
-        if was_live && live && self.tree.bytes() / 2 > self.buffer_bytes {
+        if was_live && live && self.tree.bytes() > self.buffer_bytes / 2 {
             self.buffer.put(key, value, true)?;
             return self.sweep();
         }
@@ -82,8 +83,9 @@ impl Buffered {
     }
 
     fn sweep(&mut self) -> Result<(), StorageError> {
+        let capacity = self.buffer_bytes.min(self.tree.bytes() / 4);
         // However small a buffer is meant to be, it takes a page: that may as well hold a few.
-        if self.buffer.bytes() <= self.buffer_bytes || self.buffer.len() <= 2 * SWEPT_AT_ONCE {
+        if self.buffer.bytes() <= capacity || self.buffer.len() <= 2 * SWEPT_AT_ONCE {
             return Ok(());
         }
         for _ in 0..SWEPT_AT_ONCE {

@@ -74,6 +74,9 @@ fn a_leaf_is_written_once_for_many_replaced_values() {
     };
     let (with, without) = (written_bytes(256 << 10), written_bytes(u64::MAX));
     assert!(with * 4 < without, "{with} bytes with a buffer, {without} without");
+    // The tree is about this large, so it gets a smaller buffer.
+    let with = written_bytes(4 << 20);
+    assert!(with * 3 < without * 2, "{with} bytes with a quarter's buffer, {without} without");
 }
 
 #[test]
