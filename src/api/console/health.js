@@ -44,7 +44,7 @@ async function fromStatus() {
   const names = new Map(answer.members.map(({ ID, name }) => [ID, name]));
   /** @type {(ids?: string[]) => string[]} */
   const named = (ids = []) => ids.map((id) => names.get(id) || hex(id)).sort();
-  const keyspaces = (answer.keyspaces ?? []).map(({ name, phase = 'SERVING', health = {}, ...rest }) => ({
+  const keyspaces = (answer.keyspaces ?? []).map(({ name, phase = 'SERVING', health = /** @type {Record<string, any>} */ ({}), ...rest }) => ({
     name,
     phase: phase.toLowerCase(),
     state: (health.state ?? 'HEALTHY').toLowerCase().replace('_', '-'),
@@ -66,7 +66,7 @@ async function fromStatus() {
  * @returns {Promise<Health>}
  */
 async function fromMetrics(error) {
-  const lines = metrics(await page('/metrics').catch(() => ''));
+  const lines = metrics((await page('/metrics').catch(() => '')) || '');
   /** @type {(metric: string) => {labels: string[], value: number}[]} */
   const series = (metric) => lines.flatMap(([name, labels, value]) =>
     (name === metric ? [{ labels: labels.split('"').filter((_, at) => at % 2), value }] : []));

@@ -34,7 +34,7 @@ export function Selector({ health }) {
 }
 
 /** @param {{row: Keyspace}} props */
-function Row({ row: { name, state, phase = 'serving', replicas, reachable, hosts, unreachable, quota, usage } }) {
+function Row({ row: { name, state, phase = 'serving', replicas, reachable, hosts, unreachable = [], quota = 0, usage } }) {
   const words = [phase !== 'serving' && phase, state !== 'healthy' && state].filter(Boolean).join(', ') || 'serving';
   const tone = state === 'healthy' ? (phase === 'serving' ? 'good' : '') : state === 'under-replicated' ? 'warn' : 'bad';
   return html`<tr>
