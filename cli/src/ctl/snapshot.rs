@@ -51,8 +51,13 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Don
             why_incomplete(&saved, downloaded.left_out).map_err(|it| it.to_string())?;
         let name = || {
             // A scheduled job that always writes the same name must not lose its last complete backup.
-            let is_complete = |old: Source| old.missing().is_ok_and(|missing| missing.is_empty());
-            if incomplete.is_some() && open(&file).is_ok_and(is_complete) {
+            let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
+            let is_confirmed = |it: &Source| it.warnings().is_ok_and(|found| found.is_empty());
+            let is_better = |old: Source| {
+                is_complete(&old)
+                    && (incomplete.is_some() || is_confirmed(&old) && !is_confirmed(&saved))
+            };
+            if open(&file).is_ok_and(is_better) {
                 OsDisk.rename(&file, &beside(&file, "previous"))?;
                 eprintln!("The earlier snapshot is kept as {}.previous", named.display());
             }

@@ -5,7 +5,7 @@
 //! 1. the local replica after a read barrier, or another member's export, which passes a barrier there.
 //!    Either contains every write that was acknowledged before the request;
 //! 2. the local replica as it is, recorded as unconfirmed, because a backup is needed most when the
-//!    quorum is lost;
+//!    quorum is lost. Not if the keyspace has a quorum and only this replica is behind;
 //! 3. nothing: the file records that the keyspace is missing, and why.
 //!
 //! Step 1 is retried for a while, so that an election or a move does not make a snapshot incomplete.
@@ -58,6 +58,12 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     let unix_ms = node.wall_ms();
     let mut gathering = Gathering { node, fetcher, is_confirmed: true, failing: BTreeMap::new() };
     gathering.is_confirmed = gathering.confirm_default().await;
+    if !gathering.is_confirmed && gathering.has_quorum(GroupId::ROOT) {
+        return Err(Status::unavailable(
+            "quorate: this member is behind the cluster, so its snapshot would lack acknowledged \
+             writes; take the snapshot from another member",
+        ));
+    }
     let root = node.root();
     let mut found = BTreeMap::new();
     let mut pending: Vec<GroupId> = root.catalogue.groups.keys().copied().collect();
@@ -116,6 +122,12 @@ impl Gathering<'_> {
     fn reaches_majority(&self, group: GroupId) -> bool {
         let voters = self.voters(group);
         voters.iter().filter(|id| self.node.reaches(**id)).count() > voters.len() / 2
+    }
+
+    /// Whether the group works, as far as this member can tell.
+    fn has_quorum(&self, group: GroupId) -> bool {
+        self.reaches_majority(group)
+            && self.node.figures(group).is_some_and(|here| !here.leader.is_none())
     }
 
     fn patience(&self, has_majority: bool) -> Duration {
@@ -223,10 +235,10 @@ impl Gathering<'_> {
         })
     }
 
-    /// The local replica as it is, unless it is still catching up and may be older than it has been.
+    /// The local replica as it is, unless it is still catching up or a quorum has gone on without it.
     async fn fallback(&self, group: GroupId, listed: &Listed) -> Option<KeyspaceView> {
-        let replica =
-            self.node.unfold(group).await.filter(|_| self.node.is_group_current(group))?;
+        let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
+        let replica = self.node.unfold(group).await.filter(|_| is_usable)?;
         complete_view(&replica, listed)
     }
 }

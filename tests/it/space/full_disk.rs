@@ -154,6 +154,8 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
         "{errors:?}"
     );
     assert!(has_metric(full, "quorate_disk_full{file=\"store\"} 1"));
+    let file = cluster.dir.path().join("behind.db").display().to_string();
+    crate::keyspaces::ctl(full, &["snapshot", "save", &file]).fails("is behind the cluster");
     let diagnosis = std::process::Command::new(crate::harness::server_binary())
         .args(["ctl", "--endpoints", &cluster.endpoints(), "diagnose"])
         .output()
