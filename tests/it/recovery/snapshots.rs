@@ -199,6 +199,9 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
     let line = ok(member, &["keyspace", "restore", "e", &export, "--quota=0", "--copies=0"]);
     assert!(!line.contains(", 200000,") && line.contains("keys=3"), "{line}");
     assert_eq!(replicas(member, &[], "e").0, "all");
+    // Without --from it would get the default keyspace's keys and users.
+    ok(member, &["keyspace", "delete", "a", "--now"]);
+    ctl(member, &["keyspace", "restore", "a", &all]).fails("pass --from=a");
 }
 
 #[test]

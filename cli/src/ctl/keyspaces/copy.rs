@@ -55,7 +55,7 @@ pub struct New {
 pub struct Origin {
     /// A snapshot, a copy of a member's store file, or the location of a continuous backup
     file: PathBuf,
-    /// The keyspace's name in the backup. If left out: `default` in a file, NAME in a continuous backup
+    /// The keyspace's name in the backup. If left out: NAME in a continuous backup; `default` in a file, unless that also has a keyspace NAME
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
@@ -111,8 +111,7 @@ impl New {
             return self.restore_continuous(ctl, origin).await;
         }
         origin.state.refuse_for_file()?;
-        let from = origin.from.as_deref().unwrap_or(DEFAULT_KEYSPACE);
-        self.restore_file(ctl, &origin.file, from, &origin.wal).await
+        self.restore_file(ctl, &origin.file, origin.from.as_deref(), &origin.wal).await
     }
 
     async fn restore_continuous(&self, ctl: &Ctl, origin: &Origin) -> Done {
@@ -140,10 +139,28 @@ impl New {
         Ok(())
     }
 
-    /// Of the keyspace that the file calls `from`.
-    async fn restore_file(&self, ctl: &Ctl, file: &Path, from: &str, wal: &WalFlags) -> Done {
+    /// Of the keyspace that the file calls `from`, or else of its default keyspace.
+    async fn restore_file(
+        &self,
+        ctl: &Ctl,
+        file: &Path,
+        from: Option<&str>,
+        wal: &WalFlags,
+    ) -> Done {
         let source = wal.open(file)?;
         source.check_sum()?;
+        let name = &self.name;
+        let has_namesake = source.missing()?.iter().any(|it| it.name == *name)
+            || source.keyspaces()?.iter().skip(1).any(|it| it.info.name == *name);
+        if from.is_none() && has_namesake {
+            return Err(format!(
+                "{} is a backup of a cluster that has a keyspace {name}: pass --from={name} to restore \
+                 that, or --from=default to fill {name} with the default keyspace",
+                file.display()
+            )
+            .into());
+        }
+        let from = from.unwrap_or(DEFAULT_KEYSPACE);
         let is_wanted = |group, name: &str| {
             name == from || (group == GroupId::ROOT && from == DEFAULT_KEYSPACE)
         };
