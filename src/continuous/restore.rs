@@ -133,6 +133,14 @@ pub(super) async fn prepare_in(
             }
         }
     };
+    let default = prepared.report.keyspaces.iter().find(|it| it.name == DEFAULT_KEYSPACE);
+    let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
+    if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
+        prepared.report.warnings.push(format!(
+            "an earlier release has since backed up the default keyspace to revision {in_format1}; \
+             --to-revision {in_format1} restores that"
+        ));
+    }
     if selection.history.is_none() && selection.cluster_id.is_some() {
         let mut others = histories(location).await?;
         others.retain(|it| it.cluster_id() == history.cluster_id() && it.name != history.name);
@@ -283,7 +291,7 @@ fn shortcomings(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
         };
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
-            "keyspace {name} is only covered until {since} (revision {revision}): {}",
+            "keyspace {name} is not covered; its last stored state is of {since} (revision {revision}): {}",
             stall.reason
         );
         found.push((text, needs_consent));

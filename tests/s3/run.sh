@@ -163,6 +163,8 @@ fault held-parts
 follower=$!
 eventually grep 'partNumber=2' requests
 [ "$(unfinished_uploads)" = 1 ]
-kill "$follower" && wait "$follower"
+kill "$follower"
+if wait "$follower"; then exit 1; fi
+grep -q "is not backed up to its end" backup.log
 [ "$(unfinished_uploads)" = 0 ]
 echo "ok"

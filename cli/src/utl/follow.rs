@@ -264,16 +264,11 @@ impl Follow {
         let outcome = continuous::run(&place.location, backup, stop).await;
         place.close().await;
         let unfollowed = outcome.map_err(|error| error.to_string())?.unfollowed;
-        let level = if once { "Error" } else { "Warning" };
         let lines = unfollowed.iter().map(|(name, why)| {
-            format!("{level}: keyspace {name} is not backed up to its end: {why}\n")
+            format!("Error: keyspace {name} is not backed up to its end: {why}\n")
         });
         let lines: String = lines.collect();
-        if once && !unfollowed.is_empty() {
-            return Ok(Exit::fail(1, lines));
-        }
-        eprint!("{lines}");
-        Ok(Exit::print(""))
+        Ok(if unfollowed.is_empty() { Exit::print("") } else { Exit::fail(1, lines) })
     }
 }
 

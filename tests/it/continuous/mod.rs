@@ -101,13 +101,13 @@ fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
         stop 3; eventually ctl --keyspace near put k 3
         eventually grep 'followed{keyspace="far"} 0' metrics
         eventually grep 'revision{keyspace="near"} [2-9]' metrics
-        unfollow; grep "keyspace far cannot be followed" backup.log
+        if unfollow; then exit 1; fi; grep "keyspace far cannot be followed" backup.log
         refused "keyspace far" once
         has "keyspace far: revision 3 .*not followed" quorate utl backup list kept
         refused "keyspace far" quorate utl backup verify kept
         refused "allow-incomplete" restore lone; test ! -e lone
         restore whole --to-time $before
-        has "keyspace far is only covered" restore lone --allow-incomplete
+        has "keyspace far is not covered; its last" restore lone --allow-incomplete
         member 3; eventually ctl --keyspace far get k; once; quorate utl backup verify kept
         stop 1 2 3; up lone
         test "$(value --keyspace far k) $(value --keyspace near k)" = "2 3"
@@ -187,6 +187,8 @@ fn a_running_backup_notices_that_the_cluster_was_replaced() {
         set -- $(ls kept); test $# = 2
         restore first --history $1; up first; test "$(keys)" = old; ctl keyspace list team; down
         restore second --history $2; up second; test "$(keys)" = "new1 new2"
+        # A stop while the cluster is unreachable has not saved its newest state.
+        follow; down; if unfollow; then exit 1; fi; grep "is not backed up to its end" backup.log
     "#;
     script("continuous-replaced", "127.3.65", commands);
 }
