@@ -2,6 +2,7 @@
 
 use super::changes::Changes;
 use super::contents::{Contents, bucket_of};
+use super::directory::EtcdDirectory;
 use super::rows::{self, KeyValueRow};
 use super::status::Status;
 use crate::auth::AuthState;
@@ -20,7 +21,7 @@ use bytes::Bytes;
 use prost::Message;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A file with a sum after it is so much longer than a multiple of this.
@@ -34,6 +35,8 @@ pub struct Snapshot {
     pub(super) reader: bbolt::Reader,
     pub(super) file: Arc<dyn File>,
     sum: Sum,
+    /// etcd's WAL beside its database file. It is not replayed.
+    etcd_wal: Option<PathBuf>,
 }
 
 /// The sum of a file, to compare it with, on whatever thread.
@@ -64,6 +67,12 @@ pub fn open_with(
     path: &Path,
     wal: &WalSource,
 ) -> Result<Source, RestoreError> {
+    if disk.list(path).is_ok() {
+        return Err(RestoreError::NoSource(format!(
+            "{} is a directory: name a snapshot file, or the member/snap/db of a data directory",
+            path.display()
+        )));
+    }
     let file = disk.open(path, OpenMode::Read)?;
     let mut head = [0; 64];
     file.read_at(&mut head, 0)?;
@@ -77,7 +86,14 @@ pub fn open_with(
             wal.display()
         )));
     }
-    open_snapshot(file).map(Source::Snapshot)
+    let mut snapshot = open_snapshot(file)?;
+    if *wal == WalSource::Beside && !snapshot.sum.is_there {
+        let dir = path.parent().and_then(Path::parent).map(|member| member.join("wal"));
+        let has_wal =
+            |dir: &Path| EtcdDirectory::wal_files(&**disk, dir).is_ok_and(|it| !it.is_empty());
+        snapshot.etcd_wal = dir.filter(|dir: &PathBuf| has_wal(dir.as_path()));
+    }
+    Ok(Source::Snapshot(snapshot))
 }
 
 /// Opens a file that must be a snapshot.
@@ -91,7 +107,7 @@ pub(super) fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreErro
         error => damaged(error),
     })?;
     let sum = Sum { file: file.clone(), bytes, is_there: has_sum };
-    let snapshot = Snapshot { reader, file, sum };
+    let snapshot = Snapshot { reader, file, sum, etcd_wal: None };
     if !snapshot.reader.buckets().map_err(damaged)?.iter().any(|name| name == "key") {
         return Err(RestoreError::NoSnapshot { path: path.into() });
     }
@@ -391,7 +407,24 @@ impl RestoreSource for Snapshot {
     }
 
     fn warnings(&self) -> Result<Vec<String>, RestoreError> {
-        Ok(self.manifest()?.warnings())
+        let mut warnings = self.manifest()?.warnings();
+        warnings.extend(self.etcd_wal.as_ref().map(|dir| {
+            format!(
+                "etcd's WAL in {} is not replayed: if etcd crashed, its last writes are missing; \
+                 start etcd on the directory and stop it with SIGTERM to include them",
+                dir.display()
+            )
+        }));
+        // etcd records its cluster version, and this release the time.
+        let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
+        if self.sum.is_there && !has_time && self.rows("cluster")?.is_empty() {
+            warnings.push(
+                "this snapshot is from an earlier release of Quorate, which left out keyspaces that \
+                 were placed on other members; if the cluster had any, restore them from their exports"
+                    .to_string(),
+            );
+        }
+        Ok(warnings)
     }
 }
 

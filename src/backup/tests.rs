@@ -2,11 +2,13 @@
 
 mod stores;
 
-use super::{Contents, PieceSum, Progress, SnapshotWriter, Source, Status, open};
+use super::{
+    Contents, PieceSum, Progress, SnapshotWriter, Source, Status, WalSource, open, open_with,
+};
 use crate::io::{Disk, MemDisk, OpenMode};
 use crate::node::boot::{BootConfig, BootError, Founding, boot};
 use crate::node::config::CoreConfig;
-use crate::node::restore::{RestoreError, Restored, restore};
+use crate::node::restore::{RestoreError, RestoreSource as _, Restored, restore};
 use crate::node::survivor::{self, Tail};
 use crate::node::tests::cluster::{Cluster, founders, group_ids, lived};
 use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
@@ -67,6 +69,29 @@ fn found_anew(rows: &[Row], disks: Vec<MemDisk>, cluster_id: ClusterId) -> Clust
         cluster.add_on(disk, rows[at].id, cluster_id, Founding::Never, at as u64 + 21);
     }
     cluster
+}
+
+#[test]
+fn what_a_file_cannot_vouch_for_is_a_warning() {
+    let old = lived();
+    // It has no time, like a snapshot of an earlier release.
+    let bytes = snapshot(&old, old.ids()[0]);
+    let warnings = opened(&bytes).unwrap().warnings().unwrap();
+    assert!(
+        matches!(&warnings[..], [it] if it.contains("placed on other members")),
+        "{warnings:?}"
+    );
+
+    let (disk, db) = (dyn_disk(&MemDisk::new(1)), Path::new("/etcd/member/snap/db"));
+    let segment = Path::new("/etcd/member/wal/0000000000000000-0000000000000000.wal");
+    for (path, contents) in [(db, &bytes[..bytes.len() - 32]), (segment, b"entries")] {
+        disk.create_dir_all(path.parent().unwrap()).unwrap();
+        disk.open(path, OpenMode::CreateNew).unwrap().write_at(&[contents], 0).unwrap();
+    }
+    let warnings = open_with(&disk, db, &WalSource::Beside).unwrap().warnings().unwrap();
+    assert!(matches!(&warnings[..], [it] if it.contains("is not replayed")), "{warnings:?}");
+    let error = open(&disk, Path::new("/etcd")).unwrap_err().to_string();
+    assert!(error.contains("/etcd is a directory"), "{error}");
 }
 
 #[test]

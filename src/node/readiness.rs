@@ -71,7 +71,9 @@ impl fmt::Display for CatchingUp {
         };
         let waits = match self.has_leader {
             true => "it is applying the leader's log",
-            false => "it has no leader; start a quorum of members and check their peer connections",
+            false => {
+                "it has no leader; start a quorum of members, and check the log for refused peers"
+            }
         };
         write!(
             f,

@@ -123,6 +123,9 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     let (_, report) = verified.stdout.split_once("invalid tail of the WAL, ").expect("a report");
     let words: Vec<&str> = report.split(' ').collect();
     assert!((1008..=1032).contains(&words[0].parse::<u32>().expect("a size")), "{report}");
+    let db = member.data_dir.join("member/snap/db");
+    let status = tool("quorateutl", &["snapshot", "status", text(&db)]);
+    assert!(status.stderr.contains("invalid tail of the WAL is left out"), "{status:?}");
     serves(member, "second");
     let (bytes, offset) = (format!("\"bytes\":{}", words[0]), format!("\"offset\":{}", words[4]));
     member.says(&["discarding an invalid tail", text(&segment), &bytes, &offset]);

@@ -99,12 +99,20 @@ impl StoreSource {
     fn replay(&mut self, disk: &Arc<dyn Disk>, dir: PathBuf) -> Result<(), RestoreError> {
         let unusable = |why: String| RestoreError::WalUnusable { wal: dir.clone(), why };
         let overlay = Arc::new(OverlayDisk::new(disk.clone()));
-        let opened = Wal::open(overlay, &dir, WalOptions::default());
-        let (wal, logs) = opened.map_err(|error| unusable(error.to_string()))?;
+        let scanned = Wal::scan(overlay, &dir, WalOptions::default());
+        let (scan, logs) = scanned.map_err(|error| unusable(error.to_string()))?;
+        let torn_tail = scan.torn_tail();
+        let wal = scan.open().map_err(|error| unusable(error.to_string()))?;
         let StoreIdentity { cluster, node, incarnation } = self.applier.store().identity();
         if *wal.identity() != (WalIdentity { cluster, node, incarnation }) {
             return Err(unusable("it belongs to another data directory than the store".into()));
         }
+        self.warnings.extend(torn_tail.map(|tail| {
+            format!(
+                "an invalid tail of the WAL is left out, {tail}: expected after a power failure, but \
+                 if it is damage, acknowledged writes are missing"
+            )
+        }));
         let (mut entries, mut undecided) = (0, 0);
         // In ascending order, because the default keyspace's log creates and destroys the others.
         let mut next = Some(GroupId::ROOT);
