@@ -19,7 +19,7 @@ use quorate::io::{BoxFutureRef, Disk, MemDisk};
 use quorate::node::RestoreConfig;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -32,7 +32,7 @@ const UPLOAD_US: u64 = 4 * SECOND;
 struct Bucket {
     objects: MemoryStore,
     client: Client,
-    latency_us_max: u64,
+    latency_us_max: AtomicU64,
     is_down: AtomicBool,
     refuses_deletes: bool,
 }
@@ -40,7 +40,8 @@ struct Bucket {
 impl Bucket {
     /// Before and after each request, so that one which fails may have taken effect.
     async fn travel(&self) -> Result<(), String> {
-        self.client.world.sleep_us(self.client.draw(self.latency_us_max)).await;
+        let latency_us = self.client.draw(self.latency_us_max.load(Ordering::Relaxed));
+        self.client.world.sleep_us(latency_us).await;
         if self.is_down.load(Ordering::Relaxed) {
             self.client.world.story.mattered(Fault::BackupOutage);
             return Err("the object store is unreachable".to_string());
@@ -141,7 +142,7 @@ impl Backup {
         };
         let bucket = Arc::new(Bucket {
             objects: MemoryStore::default(),
-            latency_us_max: pick(&[MS, 20 * MS, 100 * MS]),
+            latency_us_max: pick(&[MS, 20 * MS, 100 * MS]).into(),
             is_down: AtomicBool::new(false),
             refuses_deletes: client.draw(3) == 0,
             client: client.clone(),
@@ -209,6 +210,11 @@ impl Backup {
             let _ = (stop.send(()), exited.await);
             life.kill();
         }
+    }
+
+    /// For a step that restores dozens of times, and would otherwise take minutes.
+    pub fn remove_latency(&self) {
+        self.bucket.latency_us_max.store(1, Ordering::Relaxed);
     }
 
     pub fn begin_coverage(&mut self) {

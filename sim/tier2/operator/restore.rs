@@ -262,6 +262,14 @@ impl Operator {
         self.settle().await;
         self.lose_all().await;
         let Some(source) = self.any_source() else { return self.recreate().await };
+        let other = self.any_source().filter(|_| self.chance(2));
+        // As the manual says: a running process may still add to the backup, or take back its last two seconds.
+        if [Some(&source), other.as_ref()]
+            .iter()
+            .any(|it| matches!(it, Some(Source::Continuous(_))))
+        {
+            self.backup.kill();
+        }
         let hosts: Vec<usize> = self.world.hosts().collect();
         let odd = (hosts.len() > 1 && self.chance(3)).then(|| self.client.any_host());
         let mut keyspaces = None;
@@ -270,7 +278,7 @@ impl Operator {
         }
         let Some(keyspaces) = keyspaces else { return self.recreate().await };
         let is_backup_late = self.maybe_kill_backup();
-        if let Some((odd, other)) = odd.zip(self.any_source().filter(|_| self.chance(2))) {
+        if let Some((odd, other)) = odd.zip(other) {
             self.restore_member(&other, odd).await?;
         }
         self.begin_history(keyspaces);
@@ -333,6 +341,7 @@ impl Operator {
         self.backup.end_coverage();
         self.abort_writers();
         self.backup.stop().await;
+        self.backup.remove_latency();
         self.backup.check_verify(&self.restore_config(0, None)).await?;
         let mut sources: Vec<Source> = self.files.iter().cloned().map(Source::File).collect();
         sources.extend(self.backup.covered_points().into_iter().map(Source::Continuous));
