@@ -319,10 +319,12 @@ impl Plan {
     /// How much the applier does at once, and when it saves by itself.
     pub fn state_bounds(&self) -> StateBounds {
         let draws = &mut self.stream("state-bounds");
+        // A member that refuses writes sees that its disk has room again only in its idle step.
+        let idle_ms_max = if self.on(Fault::NoSpace) { 1_000 } else { u64::MAX };
         StateBounds {
             save_entries: pick(draws, &[10, 100, u64::MAX, u64::MAX]),
             save_gap_ms: pick(draws, &[0, 200, 1_000]),
-            idle_ms: pick(draws, &[100, 1_000, 10_000, u64::MAX / 2]),
+            idle_ms: pick(draws, &[100, 1_000, 10_000, u64::MAX / 2]).min(idle_ms_max),
             compact_entries: pick(draws, &[3, 16, 16, 512]),
             turn_entries: pick(draws, &[1, 3, 64]),
         }
