@@ -399,7 +399,7 @@ pub struct KeyspaceProbeRequest {
     /// Also return the leases and the users, unless the caller has them by the next two fields.
     #[prost(bool, tag = "4")]
     pub details: bool,
-    #[prost(fixed64, tag = "5")]
+    #[prost(uint64, tag = "5")]
     pub leases_digest: u64,
     #[prost(uint64, tag = "6")]
     pub users_version: u64,
@@ -433,7 +433,7 @@ pub struct KeyspaceProbeResponse {
     pub compact_revision: i64,
     #[prost(uint64, tag = "5")]
     pub applied_index: u64,
-    #[prost(fixed64, tag = "6")]
+    #[prost(uint64, tag = "6")]
     pub leases_digest: u64,
     #[prost(message, repeated, tag = "7")]
     pub leases: ::prost::alloc::vec::Vec<KeyspaceLease>,
@@ -445,7 +445,7 @@ pub struct KeyspaceProbeResponse {
     #[prost(uint32, tag = "10")]
     pub hash: u32,
     /// For the default keyspace: a number for each member that changes when its data directory is created or restored.
-    #[prost(fixed64, repeated, tag = "11")]
+    #[prost(uint64, repeated, packed = "false", tag = "11")]
     pub members: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for KeyspaceProbeResponse {

@@ -99,7 +99,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The directory holds a member already.
-    #[error("{path} holds a member's files already: a restore needs an empty directory")]
+    #[error("{path} exists and holds a member's files: a restore needs an empty directory")]
     Exists { path: PathBuf },
     /// The member to restore is not among the members of the new cluster.
     #[error("member {node} is not among the members of the new cluster")]
