@@ -24,6 +24,7 @@ use quorate::node::{
     BootConfig, BootError, CoreConfig, Founding, RestoreConfig, RestoreError, RestoreSource,
     StoreSource, restore,
 };
+use quorate::types::command::AlarmKind;
 use quorate::types::prng::Prng;
 use quorate::types::{GroupId, Incarnation, Member, NodeId, Phase, StorageError};
 use quorate::wal::WalOptions;
@@ -111,9 +112,12 @@ impl World {
         for &group in &groups {
             // A keyspace that was suspended comes back so.
             let phase = lab.live(0).root().catalogue.phase(group);
+            // As in etcd, a restore keeps a NOSPACE alarm until it is disarmed.
+            let alarms = lab.live(0).view(group).map(|view| view.alarms(Some(AlarmKind::NoSpace)));
+            let has_alarm = alarms.is_some_and(|alarms| !alarms.is_empty());
             let answer = lab.put(0, group, b"restored", b"and alive");
             ensure!(
-                answer.is_ok() == (phase == Phase::Serving),
+                answer.is_ok() == (phase == Phase::Serving && !has_alarm),
                 "restore-no-service",
                 "group {group}, {phase:?}: {answer:?}"
             );
