@@ -11,9 +11,9 @@ use crate::types::command::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
 use crate::types::limits::TXN_DEPTH_MAX;
-use crate::types::reply::{DeleteRangeReply, KeyValue, PutReply, RangeReply, ReplyOp, TxnReply};
-#[cfg(any(test, feature = "inside"))]
-use crate::types::reply::{Event, EventKind};
+use crate::types::reply::{
+    DeleteRangeReply, Event, EventKind, KeyValue, PutReply, RangeReply, ReplyOp, TxnReply,
+};
 use crate::types::{ApiError, KeyRange, LeaseId, Member, NodeId};
 
 // ---- requests ----
@@ -276,7 +276,6 @@ pub fn key_value_from_proto(kv: mvccpb::KeyValue) -> KeyValue {
     }
 }
 
-#[cfg(any(test, feature = "inside"))]
 pub fn event_to_proto(event: &Event, with_prev: bool) -> mvccpb::Event {
     mvccpb::Event {
         r#type: match event.kind {

@@ -131,7 +131,6 @@ impl KeyspaceView {
     }
 
     /// One lease, with its keys when asked for.
-    #[cfg(any(test, feature = "inside"))]
     pub fn lease(&self, id: LeaseId, with_keys: bool) -> Result<Option<LeaseInfo>, StorageError> {
         let Some(item) = self.lease_tree().get(&lease_key(id))? else { return Ok(None) };
         let mut lease = LeaseInfo::decode(id, &item.value)?;
