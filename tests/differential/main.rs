@@ -24,6 +24,7 @@ mod generate;
 #[allow(dead_code, reason = "it serves the tests in tests/it as well")]
 #[path = "../it/harness.rs"]
 mod harness;
+mod inputs;
 mod known;
 mod normalise;
 mod play;

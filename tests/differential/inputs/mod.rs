@@ -1,0 +1,145 @@
+//! Differential tests for inputs: the same configuration, command line, certificate or key goes to
+//! etcd and to Quorate, and acceptance and effect are compared.
+//!
+//! Each submodule has a table of forms. Quorate must agree with one of the etcd releases that
+//! accept a form, and must refuse a form that all of them refuse. `intended` lists the exceptions.
+//!
+//! | variable | meaning |
+//! |---|---|
+//! | `QUORATE_ETCD` | etcd 3.5, with etcdctl and etcdutl beside it |
+//! | `QUORATE_INPUTS_ETCD` | more etcd servers, separated by colons; `../build-etcd.sh` builds 3.7 |
+//! | `QUORATE_INPUTS` | `all` tries every form instead of a sample; other text selects the forms whose names contain it |
+//! | `QUORATE_DIFFERENTIAL_SEED` | chooses the sample and the generated forms |
+
+#![allow(dead_code, reason = "the tables of forms are added one by one")]
+
+mod intended;
+
+use quorate::types::prng::Prng;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+
+/// Forms that are tried at the same time. Most of a trial is waiting for a process to start.
+const WORKERS: usize = 4;
+
+/// One release of etcd.
+pub struct Etcd {
+    pub server: PathBuf,
+    /// 5 for etcd 3.5.
+    pub minor: u32,
+}
+
+impl Etcd {
+    /// The releases to compare with, 3.5 first. `None` if there is no etcd 3.5.
+    pub fn releases(test: &str) -> Option<Vec<Etcd>> {
+        let first = crate::servers::etcd_binary(test)?;
+        let more = std::env::var_os("QUORATE_INPUTS_ETCD").unwrap_or_default();
+        let more = std::env::split_paths(&more).filter(|path| path != Path::new(""));
+        Some(std::iter::once(first).chain(more).map(Etcd::at).collect())
+    }
+
+    fn at(server: PathBuf) -> Etcd {
+        let output = Command::new(&server).arg("--version").output();
+        let output = output.unwrap_or_else(|error| panic!("{}: {error}", server.display()));
+        let text = String::from_utf8_lossy(&output.stdout);
+        let minor = text.split('.').nth(1).and_then(|minor| minor.parse().ok());
+        Etcd { server, minor: minor.unwrap_or_else(|| panic!("not a version of etcd: {text}")) }
+    }
+
+    /// The path of `etcdctl` or `etcdutl` of the same release.
+    pub fn tool(&self, name: &str) -> PathBuf {
+        self.server.with_file_name(name)
+    }
+}
+
+/// What a program did with an input.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The observed effect, which is compared.
+    Accepted(String),
+    /// The error message, which is only shown.
+    Refused(String),
+}
+
+/// One form's outcomes.
+pub struct Trial {
+    /// One for each release that the form applies to. If it is empty, the form is not counted.
+    pub etcd: Vec<Outcome>,
+    pub quorate: Outcome,
+}
+
+impl Trial {
+    fn agrees(&self) -> bool {
+        match &self.quorate {
+            Outcome::Accepted(_) => self.etcd.contains(&self.quorate),
+            Outcome::Refused(_) => self.etcd.iter().all(|it| matches!(it, Outcome::Refused(_))),
+        }
+    }
+}
+
+pub fn prng() -> Prng {
+    Prng::new(crate::number("QUORATE_DIFFERENTIAL_SEED").unwrap_or(1))
+}
+
+/// Tries named forms and fails with every difference that is not listed for `area`. By default it
+/// tries a seeded sample of `quick` forms.
+pub fn compare<F: Send>(
+    area: &str,
+    mut forms: Vec<(String, F)>,
+    quick: usize,
+    try_form: impl Fn(&F) -> Trial + Sync,
+) {
+    let selection = std::env::var("QUORATE_INPUTS").ok();
+    let total = forms.len();
+    match selection.as_deref() {
+        Some("all") => {}
+        Some(part) => forms.retain(|(name, _)| name.contains(part)),
+        None => {
+            let mut prng = prng();
+            while forms.len() > quick {
+                forms.swap_remove(prng.below(forms.len() as u64) as usize);
+            }
+        }
+    }
+    let (queue, done) = (Mutex::new(forms), Mutex::new(Vec::new()));
+    let next = || queue.lock().expect("not poisoned").pop();
+    std::thread::scope(|scope| {
+        for _ in 0..WORKERS {
+            scope.spawn(|| {
+                while let Some((name, form)) = next() {
+                    let trial = try_form(&form);
+                    done.lock().expect("not poisoned").push((name, trial));
+                }
+            });
+        }
+    });
+    let mut done = done.into_inner().expect("not poisoned");
+    done.retain(|(_, trial)| !trial.etcd.is_empty());
+    done.sort_by(|a, b| a.0.cmp(&b.0));
+
+    let (mut listed, mut unlisted) = (Vec::new(), Vec::new());
+    for (name, trial) in done.iter().filter(|(_, trial)| !trial.agrees()) {
+        match intended::find(area, name, &trial.quorate) {
+            Some(difference) => listed.push(difference.input),
+            None => unlisted.push(format!(
+                "{name}\n     etcd: {:.900}\n  Quorate: {:.900}",
+                format!("{:?}", trial.etcd),
+                format!("{:?}", trial.quorate)
+            )),
+        }
+    }
+    let accepted = done.iter().filter(|(_, it)| matches!(it.quorate, Outcome::Accepted(_))).count();
+    println!(
+        "{area}: {} of {total} forms tried, {accepted} accepted, {} intended differences, {} others",
+        done.len(),
+        listed.len(),
+        unlisted.len()
+    );
+    assert!(unlisted.is_empty(), "etcd and Quorate differ:\n{}", unlisted.join("\n"));
+    if selection.as_deref() == Some("all") {
+        let mut stale: Vec<_> = intended::of(area).map(|difference| difference.input).collect();
+        stale.retain(|input| !listed.contains(input));
+        assert!(stale.is_empty(), "listed differences that did not occur: {stale:?}");
+    }
+}
