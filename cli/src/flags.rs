@@ -5,10 +5,13 @@
 //! switch needs no value, and the last one counts. A flag may instead be set as `ETCD_FLAG_NAME`;
 //! setting both is refused. Whatever is wrong is collected, so that all of it can be said at once.
 
+mod version;
+
+pub use version::version;
+
 use super::Exit;
 use super::duration::nanos;
 use super::table::{FORGOTTEN, Flag, GROUPS, Part, V2, Value, flags};
-use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -152,6 +155,10 @@ pub fn parse(
                 continue;
             }
         };
+        // `--` ends the flags, and the server takes no other arguments.
+        if arg == "--" && args.peek().is_none() {
+            break;
+        }
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
             let is_asked = super::ctl::command().find_subcommand(&arg).is_some();
             let hint =
@@ -185,7 +192,10 @@ pub fn parse(
         };
         let value = match value {
             Some(value) => value,
-            None if is_switch => "true".to_string(),
+            // Go refuses `--switch false`, but earlier releases of Quorate accepted it.
+            None if is_switch => args
+                .next_if(|next| next.to_str().and_then(truth).is_some())
+                .map_or_else(|| "true".to_string(), |next| next.to_string_lossy().into_owned()),
             None => match args.next().map(OsString::into_string) {
                 Some(Ok(value)) => value,
                 Some(Err(bad)) => {
@@ -252,22 +262,6 @@ fn add_env(typed: &mut Typed, env: impl IntoIterator<Item = (OsString, OsString)
     if !unknown.is_empty() {
         typed.warnings.push(format!("unrecognized environment variable: {}", unknown.join(", ")));
     }
-}
-
-/// etcd's four lines, which scripts parse, and one of ours.
-pub fn version() -> String {
-    let arch = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
-    format!(
-        "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none ({})\nGo OS/Arch: {}/{arch}\n\
-         Quorate Version: {QUORATE_VERSION}\n",
-        option_env!("QUORATE_GIT_SHA").unwrap_or("none"),
-        env!("QUORATE_RUSTC"),
-        std::env::consts::OS,
-    )
 }
 
 pub fn help() -> String {
@@ -399,8 +393,21 @@ mod tests {
         for (problem, part) in all.iter().zip(parts) {
             assert!(problem.contains(part), "{problem} lacks {part}");
         }
-        // As in Go, a switch's value needs the equals sign.
-        assert_eq!(problems(&["--pre-vote", "false"], &[]), ["'false' is not a valid flag"]);
+    }
+
+    #[test]
+    fn a_boolean_flag_takes_its_value_after_a_space() {
+        for flag in flags().filter(|flag| flag.value == Value::Switch) {
+            let name = format!("--{}", flag.name);
+            for value in ["false", "F", "0", "true", "True", "1"] {
+                let typed = run(&[&name, value, "--name", "a", "--"], &[]).expect("valid");
+                assert_eq!(typed.problems, [""; 0], "{name} {value}");
+                assert_eq!((typed.given(flag.name), typed.given("name")), (Some(value), Some("a")));
+            }
+            let typed = run(&[&name, "--name", "false"], &[]).expect("valid");
+            assert_eq!((typed.value(flag.name), typed.value("name")), ("true", "false"));
+        }
+        assert_eq!(problems(&["--pre-vote", "no"], &[]), ["'no' is not a valid flag"]);
     }
 
     #[test]
@@ -447,7 +454,7 @@ mod tests {
             for (line, start) in exit.out.lines().zip(starts) {
                 assert!(line.starts_with(start), "{line}");
             }
-            assert_eq!(exit.out.lines().count(), 5);
+            assert_eq!(exit.out, version());
         }
     }
 
