@@ -18,8 +18,8 @@ tools=$PWD/target/packaging-tools
 [ -d "$tools" ] || python3 -m venv "$tools"
 export PATH=$tools/bin:$PATH
 python3 -c 'import ziglang' 2>/dev/null || pip install -q ziglang==0.15.2 cargo-zigbuild==0.22.3
-command -v cargo-deb >/dev/null || cargo install -q cargo-deb --root "$tools"
-command -v cargo-sbom >/dev/null || cargo install -q cargo-sbom --root "$tools"
+[ -x "$tools/bin/cargo-deb" ] || cargo install -q --locked cargo-deb --version 3.8.0 --root "$tools"
+command -v cargo-sbom >/dev/null || cargo install -q --locked cargo-sbom --root "$tools"
 
 build() { # target
   CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 CARGO_PROFILE_RELEASE_STRIP=debuginfo \
@@ -47,7 +47,7 @@ for arch in "$@"; do
 
   name=quorate-$version-linux-$debian
   mkdir -p "$out/$name" "$out/image/$debian"/{usr/bin,etc/ssl/certs}
-  cp -r "$built" LICENSE README.md docs packaging/monitoring target/manual "$out/$name/"
+  cp -r "$built" LICENSE README.md CHANGELOG.md SECURITY.md docs packaging/monitoring target/manual "$out/$name/"
   ln -s quorate "$out/$name/quoratectl"; ln -s quorate "$out/$name/quorateutl"
   tar -C "$out" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"
   rm -r "${out:?}/$name"

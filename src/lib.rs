@@ -36,9 +36,3 @@ pub mod api;
 pub mod startup;
 // L10: a client that backs a cluster up continuously.
 pub mod continuous;
-
-// Measured: 6 to 15 per cent more requests per second than glibc's, and a restore in a tenth less time. Here, where
-// code is optimised; a fuzzer watches the system's.
-#[cfg(not(fuzzing))]
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -32,6 +32,7 @@ mod store;
 mod timeline;
 
 pub use connection::{Connection, Connector};
+pub use format::FORMAT;
 pub use inspect::{BaseListing, HistoryListing, Verified, list, verify};
 pub use journal::{KeyspaceStatus, Status};
 pub use prepared::Prepared;

@@ -18,19 +18,11 @@ thread_local! {
     static TIDIED: Cell<Instant> = Cell::new(Instant::now());
 }
 
-// SAFETY: this is its signature in mimalloc.h, and the library that `lib.rs` links has it. Any thread may call it at
-// any time; it touches only blocks that are free.
-#[cfg(not(fuzzing))]
-#[expect(unsafe_code, reason = "the allocator's crate has no function for it")]
-unsafe extern "C" {
-    safe fn mi_collect(force: bool);
-}
-
 /// For a thread that is about to sleep. Mostly it does nothing.
 pub fn tidy() {
     if TIDIED.get().elapsed() >= TIDY_EVERY {
         TIDIED.set(Instant::now());
         #[cfg(not(fuzzing))]
-        mi_collect(false);
+        super::allocator::mi_collect(false);
     }
 }

@@ -10,6 +10,8 @@
 //! `select` waits for several things at once in a fixed order; `seldom` says how often the log
 //! repeats itself. `Io` is all of it in one handle. Whoever is given an `Io` names no other way to the outside.
 
+#[cfg(not(fuzzing))]
+mod allocator;
 pub mod clock;
 pub mod descriptors;
 pub mod disk;

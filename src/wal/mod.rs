@@ -129,7 +129,7 @@ pub use forward::LogSizes;
 pub use harness::{fuzz_input, fuzz_recover};
 pub use recover::Scan;
 #[cfg(any(test, feature = "inside"))]
-pub use segment::SegmentInfo;
+pub use segment::{FORMAT, SegmentInfo};
 pub use space::WalSpace;
 pub use tail::TornTail;
 

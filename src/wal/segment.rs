@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
-const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 1;
 /// The header without its table of groups.
 pub(super) const HEADER_FIXED_BYTES: usize = 88;
 /// One group in the table.

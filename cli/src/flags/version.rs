@@ -1,19 +1,25 @@
 //! The output of `quorate --version`.
 
 use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
+use quorate::{btree, continuous, wal};
 
-/// etcd's four lines, which scripts parse, followed by Quorate's release.
+/// etcd's four lines, which scripts parse, then Quorate's release and the newest version of each
+/// format that it supports.
 pub fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    format!(
-        "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none ({})\nGo OS/Arch: {}/{arch}\n\
-         Quorate Version: {QUORATE_VERSION}\n",
-        option_env!("QUORATE_GIT_SHA").unwrap_or("none"),
-        env!("QUORATE_RUSTC"),
-        std::env::consts::OS,
-    )
+    let lines = [
+        format!("etcd Version: {ETCD_VERSION}"),
+        format!("Git SHA: {}", env!("QUORATE_COMMIT")),
+        format!("Go Version: none ({})", env!("QUORATE_RUSTC")),
+        format!("Go OS/Arch: {}/{arch}", std::env::consts::OS),
+        format!("Quorate Version: {QUORATE_VERSION}"),
+        format!("Store Format: {}", btree::FORMAT),
+        format!("WAL Format: {}", wal::FORMAT),
+        format!("Continuous Backup Format: {}", continuous::FORMAT),
+    ];
+    lines.join("\n") + "\n"
 }

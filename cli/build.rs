@@ -1,0 +1,100 @@
+//! Finds the compiler version and the commit that `quorate --version` prints.
+
+#![allow(clippy::disallowed_methods, reason = "a build script reads real files")]
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+/// What the binaries are built from, relative to the repository's root.
+const SOURCES: [&str; 8] = [
+    "Cargo.lock",
+    "Cargo.toml",
+    "build.rs",
+    "cli/Cargo.toml",
+    "cli/build.rs",
+    "cli/src",
+    "proto/generated",
+    "src",
+];
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    // See the library's build script.
+    if env::var("PROFILE")? == "debug" {
+        println!("cargo:rustc-cfg=debug_assertions");
+    }
+
+    let rustc = Command::new(env::var("RUSTC")?).arg("--version").output()?;
+    println!("cargo:rustc-env=QUORATE_RUSTC={}", String::from_utf8(rustc.stdout)?.trim());
+
+    println!("cargo:rerun-if-env-changed=QUORATE_GIT_SHA");
+    let package = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
+    let commit = match env::var("QUORATE_GIT_SHA") {
+        Ok(commit) if !commit.is_empty() => Some(commit),
+        // Tracking the commit would recompile the tests and the simulator after every `git commit`.
+        _ if env::var_os("CARGO_FEATURE_INSIDE").is_some() => Some("unknown (test build)".into()),
+        // Only a packaged crate has this file. A repository around it is another project's.
+        _ if package.join("Cargo.toml.orig").exists() => packaged_commit(&package),
+        _ => package.parent().and_then(checked_out_commit),
+    };
+    println!("cargo:rustc-env=QUORATE_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
+    Ok(())
+}
+
+/// The commit that `cargo package` recorded.
+fn packaged_commit(package: &Path) -> Option<String> {
+    let info = fs::read_to_string(package.join(".cargo_vcs_info.json")).ok()?;
+    let hash = info.split('"').skip_while(|word| *word != "sha1").nth(2)?;
+    abbreviate(hash, info.contains("\"dirty\": true"))
+}
+
+/// The commit that is checked out at `root`.
+fn checked_out_commit(root: &Path) -> Option<String> {
+    let git_dir = root.join(".git");
+    if !git_dir.exists() {
+        return None;
+    }
+    SOURCES.iter().for_each(|source| watch(&root.join(source)));
+    let Some(hash) = git(root, &["rev-parse", "HEAD"]) else {
+        return commit_without_git(&git_dir);
+    };
+    let branch = git(root, &["symbolic-ref", "HEAD"]);
+    // The reflog covers a branch that is packed, and so has no file until the next commit.
+    for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
+        watch(&root.join(git(root, &["rev-parse", "--git-path", name])?));
+    }
+    let changes = git(root, &[&["status", "--porcelain", "--"][..], &SOURCES].concat())?;
+    abbreviate(&hash, !changes.is_empty())
+}
+
+/// `cargo install --git` works on a machine without the `git` program.
+fn commit_without_git(git_dir: &Path) -> Option<String> {
+    let read = |name: &str| {
+        watch(&git_dir.join(name));
+        fs::read_to_string(git_dir.join(name)).ok()
+    };
+    let head = read("HEAD")?;
+    let hash = match head.trim().strip_prefix("ref: ") {
+        Some(branch) => read(branch)?,
+        None => head,
+    };
+    abbreviate(&hash, false)
+}
+
+fn git(root: &Path, args: &[&str]) -> Option<String> {
+    let mut git = Command::new("git");
+    let output = git.current_dir(root).arg("--no-optional-locks").args(args).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_string())
+}
+
+/// Cargo would rerun this script on every build for a path that does not exist.
+fn watch(path: &Path) {
+    if path.exists() {
+        println!("cargo:rerun-if-changed={}", path.display());
+    }
+}
+
+fn abbreviate(hash: &str, is_dirty: bool) -> Option<String> {
+    let short = hash.get(..12).filter(|short| short.bytes().all(|c| c.is_ascii_hexdigit()))?;
+    Some(format!("{short}{}", if is_dirty { "-dirty" } else { "" }))
+}

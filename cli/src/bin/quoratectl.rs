@@ -1,0 +1,5 @@
+//! The client as a binary of its own. `quorate ctl` runs the same code.
+
+fn main() -> std::process::ExitCode {
+    quorate_cli::ctl::run(std::env::args_os().collect::<Vec<_>>()).finish()
+}
