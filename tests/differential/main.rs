@@ -39,6 +39,7 @@ use play::{Op, Player};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quorate::api::rpcs::{RPCS, find};
+use quorate_requires::requires;
 use servers::Pair;
 use shrink::Shrinker;
 use std::fmt::Write as _;
@@ -56,9 +57,10 @@ fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
+#[requires(etcd_35)]
 #[test]
 fn quorate_answers_as_etcd_does() {
-    let Some(etcd) = servers::etcd_binary("the differential test") else { return };
+    let etcd = servers::etcd_binary();
     harness::runtime().block_on(async {
         let long = number("QUORATE_DIFFERENTIAL");
         let first = number("QUORATE_DIFFERENTIAL_SEED").unwrap_or(1);

@@ -1,7 +1,7 @@
 //! The two servers: one Quorate and one etcd, alone in their clusters, as fresh as the caller asks.
 
 use crate::call::{Answer, Call, Reply, send};
-use crate::harness::{Cluster, channel, skip};
+use crate::harness::{Cluster, channel};
 use quorate::api::proto::etcdserverpb as pb;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,17 +16,13 @@ const CHEAP_PASSWORDS: &[&str] = &["--bcrypt-cost", "4"];
 
 /// etcd's binary: `QUORATE_ETCD`, or where `benches/get-etcd.sh` puts it by default, or on the
 /// path. Only 3.5 is the server whose differences are listed.
-pub fn etcd_binary(test: &str) -> Option<PathBuf> {
+pub fn etcd_binary() -> PathBuf {
     let named = std::env::var_os("QUORATE_ETCD").map(PathBuf::from);
-    let found = named
+    named
         .into_iter()
         .chain(["/tmp/etcd35/usr/bin/etcd".into(), "etcd".into()])
-        .find(|path: &PathBuf| is_35(path));
-    if found.is_none() {
-        let why = "there is no etcd 3.5 (benches/get-etcd.sh /tmp/etcd35 fetches one)";
-        skip(&format!("{test}: {why}"));
-    }
-    found
+        .find(|path: &PathBuf| is_35(path))
+        .expect("there is no etcd 3.5 (benches/get-etcd.sh /tmp/etcd35 fetches one)")
 }
 
 fn is_35(path: &Path) -> bool {

@@ -2,7 +2,7 @@
 //! RPC was forgotten.
 
 use crate::client::refused;
-use crate::harness::{Cluster, Etcdctl, TempDir, channel, have_etcdctl};
+use crate::harness::{Cluster, Etcdctl, TempDir, channel};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
@@ -10,6 +10,7 @@ use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::{authpb, v3electionpb, v3lockpb};
 use quorate::api::rpcs::{Access, Kind, RPCS};
+use quorate_requires::requires;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -377,11 +378,9 @@ async fn signed_tokens_hold_across_members_and_die_with_a_change() {
 }
 
 /// The operator's way, in etcdctl's words.
+#[requires(etcdctl)]
 #[test]
 fn etcdctl_manages_users() {
-    if !have_etcdctl("users and roles by etcdctl") {
-        return;
-    }
     let cluster = Cluster::start("auth-ctl", 1, &["--bcrypt-cost=4"]);
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     assert_eq!(ctl.ok(&["user", "add", "root:secret"]), "User root created\n");

@@ -1,10 +1,11 @@
 //! The console in a real browser: what it shows of a cluster, and what one does with it.
 
-use crate::harness::{Cluster, PATIENCE, free_port, have_etcdctl, http_get, is_quorate, skip};
+use crate::harness::{Cluster, PATIENCE, free_port, http_get, is_quorate};
 use crate::keyspaces::ok;
 use crate::placement::health::create_on;
 use crate::web::Web;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorate_requires::requires;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -26,16 +27,11 @@ struct Browser {
 }
 
 impl Browser {
-    fn open(test: &str) -> Option<Browser> {
+    fn open() -> Browser {
         let port = free_port();
         let mut driver = Command::new("chromedriver");
         driver.arg(format!("--port={port}")).stdout(Stdio::null()).stderr(Stdio::null());
-        let Ok(driver) = driver.spawn() else {
-            skip(&format!(
-                "{test}: chromedriver is not installed (Debian package chromium-driver)"
-            ));
-            return None;
-        };
+        let driver = driver.spawn().expect("chromedriver starts (Debian package chromium-driver)");
         let web = Web::new(&format!("127.0.0.1:{port}"));
         let mut browser = Browser { driver, web, session: String::new() };
         until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
@@ -43,7 +39,7 @@ impl Browser {
         let options = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": args } } } });
         let answer = browser.ask("", &options);
         browser.session = format!("/{}", answer["sessionId"].as_str().expect("a session"));
-        Some(browser)
+        browser
     }
 
     fn ask(&self, path: &str, body: &Value) -> Value {
@@ -133,12 +129,13 @@ impl Drop for Browser {
     }
 }
 
+#[requires(chromedriver, etcdctl)]
 #[test]
 fn a_cluster_in_a_browser() {
-    if !is_quorate() || !have_etcdctl("a_cluster_in_a_browser") {
+    if !is_quorate() {
         return;
     }
-    let Some(browser) = Browser::open("a_cluster_in_a_browser") else { return };
+    let browser = Browser::open();
     let mut cluster = Cluster::start("console", 3, &[]);
     let member = cluster.members[0].client();
     let console = format!("http://{member}/console");
@@ -208,12 +205,13 @@ fn a_cluster_in_a_browser() {
     browser.shows(&["permission denied"]);
 }
 
+#[requires(chromedriver)]
 #[test]
 fn unhealthy_keyspaces_are_named() {
     if !is_quorate() {
         return;
     }
-    let Some(browser) = Browser::open("unhealthy_keyspaces_are_named") else { return };
+    let browser = Browser::open();
     let mut cluster = Cluster::start("console-health", 3, &[]);
     let [first, second, third] = &mut cluster.members[..] else { unreachable!("there are three") };
     ok(first, &["keyspace", "create", "billing"]);
@@ -266,12 +264,13 @@ fn unhealthy_keyspaces_are_named() {
     browser.shows(&["Cannot list the keyspaces", "staging\tno-replicas"]);
 }
 
+#[requires(chromedriver)]
 #[test]
 fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     if !is_quorate() {
         return;
     }
-    let Some(browser) = Browser::open("the_selected_keyspace_applies") else { return };
+    let browser = Browser::open();
     let cluster = Cluster::start("console-selector", 2, &["--bcrypt-cost=4"]);
     let member = &cluster.members[0];
     create_on(member, "shop", "m2");

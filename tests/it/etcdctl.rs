@@ -1,24 +1,47 @@
 //! The operator's commands, typed into Debian's `etcdctl` against real processes, compared text
 //! by text. Run on one member and on three.
 
-use crate::harness::{Cluster, Etcdctl, have_etcdctl};
+use crate::harness::{Cluster, Etcdctl};
+use quorate_requires::requires;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+#[requires(etcdctl)]
 #[test]
 fn one_member() {
-    if have_etcdctl("etcdctl on one member") {
-        every_command(&Cluster::start("one", 1, &[]));
-    }
+    every_command(&Cluster::start("one", 1, &[]));
 }
 
+/// With the etcdctl beside `QUORATE_ETCD`, because 3.4 lacks the flag.
+#[requires(etcd)]
+#[test]
+fn count_only() {
+    let cluster = Cluster::start("count", 1, &[]);
+    let ctl = |args: &[&str]| {
+        let mut command =
+            std::process::Command::new(crate::harness::etcd_server().with_file_name("etcdctl"));
+        let output = command
+            .arg("--endpoints")
+            .arg(cluster.endpoints())
+            .args(args)
+            .output()
+            .expect("etcdctl starts");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    for key in ["r/a", "r/b", "r/c", "s"] {
+        ctl(&["put", key, "1"]);
+    }
+    let fields = ctl(&["get", "r/", "--prefix", "--count-only", "-w", "fields"]);
+    assert!(fields.contains("\"Count\" : 3\n"), "{fields}");
+}
+
+#[requires(etcdctl)]
 #[test]
 fn three_members() {
-    if have_etcdctl("etcdctl on three members") {
-        every_command(&Cluster::start("three", 3, &[]));
-    }
+    every_command(&Cluster::start("three", 3, &[]));
 }
 
 fn every_command(cluster: &Cluster) {
@@ -68,13 +91,6 @@ fn ranges(ctl: &Etcdctl) {
         ctl.ok(&["get", "r/", "--prefix", "--sort-by=key", "--order=DESCEND"]),
         "r/c\n2\nr/b\n1\nr/a\n3\n"
     );
-    // etcdctl 3.4 has no --count-only yet.
-    if ctl.ok(&["get", "--help"]).contains("--count-only") {
-        let fields = ctl.ok(&["get", "r/", "--prefix", "--count-only", "-w", "fields"]);
-        assert!(fields.contains("\"Count\" : 3\n"), "{fields}");
-    } else {
-        println!("SKIPPED --count-only: this etcdctl does not know it");
-    }
     // A read in the past: the revision before `r/a` changed.
     let revision = revision_of(ctl, "r/a");
     ctl.ok(&["put", "r/a", "new"]);

@@ -428,29 +428,11 @@ impl Ran {
     }
 }
 
-/// Says that a test is passed over for want of something, or fails when the caller says that
-/// external tools are required (.ci/run does).
-pub fn skip(text: &str) {
-    assert!(std::env::var_os("QUORATE_REQUIRE_EXTERNAL").is_none(), "SKIPPED {text}");
-    println!("SKIPPED {text}");
-}
-
-/// Whether `etcdctl` is here.
-pub fn have_etcdctl(test: &str) -> bool {
-    let found = Command::new(etcdctl_binary()).arg("version").output().is_ok();
-    if !found {
-        skip(&format!("{test}: etcdctl is not installed (Debian package etcd-client)"));
-    }
-    found
-}
-
-/// The etcd that `QUORATE_ETCD` names.
-pub fn named_etcd(test: &str) -> Option<PathBuf> {
-    let etcd = std::env::var_os("QUORATE_ETCD").map(PathBuf::from);
-    if etcd.is_none() {
-        skip(&format!("{test}: QUORATE_ETCD names no etcd (benches/get-etcd.sh)"));
-    }
-    etcd
+/// The etcd that `QUORATE_ETCD` names. The test needs `#[requires(etcd)]`.
+pub fn etcd_server() -> PathBuf {
+    std::env::var_os("QUORATE_ETCD")
+        .expect("QUORATE_ETCD names an etcd (benches/get-etcd.sh)")
+        .into()
 }
 
 /// `QUORATE_ETCDCTL` names another etcdctl than the one on the path.

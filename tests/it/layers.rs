@@ -1,6 +1,7 @@
 //! The rules of the house that the compiler does not know: which room may name which, and what
 //! only the edges may touch. A failure names the file, the line, the rule and its reason.
 
+use quorate_requires::requires;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
@@ -398,15 +399,13 @@ fn the_rules_bite() {
 
 /// The simulator works by overriding system calls. Even built with feature `sim`, the server must
 /// not hold them: the library never names madsim, so it is linked into the `sim` target alone.
+#[requires(nm)]
 #[test]
 fn the_server_overrides_no_system_call() {
     let nm = std::process::Command::new("nm")
         .args(["-D", "--defined-only", env!("CARGO_BIN_EXE_quorate")])
         .output();
-    let Ok(output) = nm else {
-        crate::harness::skip("the_server_overrides_no_system_call: nm is not installed (binutils)");
-        return;
-    };
+    let output = nm.expect("nm starts (Debian package binutils)");
     let symbols = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{output:?}");
     for name in ["clock_gettime", "getrandom", "gettimeofday", "pthread_attr_init"] {

@@ -2,8 +2,9 @@
 //! real processes. And every refusal of the membership RPCs, code and text.
 
 use crate::client::{Client, refused};
-use crate::harness::{Cluster, Etcdctl, Member, free_port, have_etcdctl, is_quorate, runtime};
+use crate::harness::{Cluster, Etcdctl, Member, free_port, is_quorate, runtime};
 use quorate::api::proto::etcdserverpb as pb;
+use quorate_requires::requires;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
@@ -101,11 +102,9 @@ fn leader(members: &[&Member]) -> usize {
     }
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_cluster_grows_and_its_members_are_replaced() {
-    if !have_etcdctl("a growing cluster") {
-        return;
-    }
     let mut cluster = Cluster::start("grow", 1, &[]);
     let ctl = cluster.members[0].ctl();
     for n in 0..50 {
@@ -175,11 +174,9 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     }
 }
 
+#[requires(etcdctl)]
 #[test]
 fn learners_are_added_promoted_and_moved() {
-    if !have_etcdctl("learners") {
-        return;
-    }
     let mut cluster = Cluster::start("learner", 1, &[]);
     let ctl = cluster.members[0].ctl();
     ctl.ok(&["put", "l/1", "one"]);
@@ -234,11 +231,9 @@ fn learners_are_added_promoted_and_moved() {
     assert!(rows.iter().any(|row| row[0] == id && row[3] == url), "{rows:?}");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn leaders_move_and_are_removed() {
-    if !have_etcdctl("leaders") {
-        return;
-    }
     let mut cluster = Cluster::start("leaders", 3, &[]);
     let all: Vec<&Member> = cluster.members.iter().collect();
     let (first, next) = (leader(&all), (leader(&all) + 1) % 3);
@@ -475,9 +470,10 @@ fn a_downgrade_is_checked_kept_and_cancelled() {
     });
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_data_directory_goes_with_its_member_and_with_no_other() {
-    if !is_quorate() || !have_etcdctl("moved and mixed up members") {
+    if !is_quorate() {
         return;
     }
     let mut cluster = Cluster::start("moved", 3, &[]);
@@ -509,11 +505,9 @@ fn a_data_directory_goes_with_its_member_and_with_no_other() {
 }
 
 /// Containers come back with other addresses, and the membership can only be updated by a quorum.
+#[requires(etcdctl)]
 #[test]
 fn a_majority_that_has_moved_is_a_quorum_still() {
-    if !have_etcdctl("members at new addresses") {
-        return;
-    }
     let mut cluster = Cluster::start("majority", 3, &[]);
     let ctl = cluster.members[0].ctl();
     started(&ctl, 3);
@@ -536,11 +530,9 @@ fn a_majority_that_has_moved_is_a_quorum_still() {
     }
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
-    if !have_etcdctl("--force-new-cluster") {
-        return;
-    }
     let mut cluster = Cluster::start("alone", 3, &[]);
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     for n in 0..40 {
@@ -577,11 +569,9 @@ fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
     ctl.ok(&["put", "k41", "acknowledged"]);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn first_members_find_each_other_through_a_cluster_that_runs() {
-    if !have_etcdctl("discovery") {
-        return;
-    }
     let registry = Cluster::start("registry", 1, &[]);
     let endpoint = registry.members[0].client();
     let registry_ctl = Etcdctl { endpoints: endpoint.clone() };

@@ -4,7 +4,8 @@
 //! with.
 
 use crate::certificates::{Authority, Pair, Subject};
-use crate::harness::{Cluster, Member, Ran, TempDir, free_port, have_etcdctl, is_quorate, tools};
+use crate::harness::{Cluster, Member, Ran, TempDir, free_port, is_quorate, tools};
+use quorate_requires::requires;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -220,7 +221,7 @@ pub fn linked(name: &str) -> PathBuf {
 }
 
 fn whole_notebook(name: &str, with_certificates: bool) {
-    if !is_quorate() || !have_etcdctl(name) {
+    if !is_quorate() {
         return;
     }
     // 1 to 3: created, and looked at.
@@ -336,11 +337,13 @@ fn whole_notebook(name: &str, with_certificates: bool) {
     assert_eq!(hosts.both(&["get", "foo"]), "foo\nwith all\n");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn from_the_first_line_to_the_last() {
     whole_notebook("notebook", false);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn and_once_more_with_certificates() {
     whole_notebook("notebook-tls", true);

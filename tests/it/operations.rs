@@ -2,9 +2,8 @@
 //! that are renamed and moved, and what systemd is told.
 
 use crate::certificates::{Authority, Pair, Subject};
-use crate::harness::{
-    Cluster, Etcdctl, Member, TempDir, free_port, have_etcdctl, http_get, is_quorate, runtime,
-};
+use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate, runtime};
+use quorate_requires::requires;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
@@ -59,6 +58,7 @@ fn debians_unit_starts_it_and_systemd_hears_how_it_is() {
     heard("STOPPING=1");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_configuration_file_is_all_that_counts() {
     let mut cluster = Cluster::prepare("file", 1, &[]);
@@ -82,10 +82,8 @@ fn a_configuration_file_is_all_that_counts() {
     member.serves();
     let log = std::fs::read_to_string(log).expect("the log is where the file says");
     assert!(!log.is_empty());
-    if have_etcdctl("configuration files") {
-        let members = member.ctl().ok(&["member", "list"]);
-        assert!(members.contains(", filed, "), "{members}");
-    }
+    let members = member.ctl().ok(&["member", "list"]);
+    assert!(members.contains(", filed, "), "{members}");
 }
 
 /// The manifest's command line as kubeadm writes it for a control plane at `host`.
@@ -147,6 +145,7 @@ struct Pki {
     peer: Pair,
 }
 
+#[requires(etcdctl)]
 #[test]
 fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
     let older = [
@@ -184,7 +183,7 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
     let running = first.start(dir.path(), &pki, older, &cluster);
     probes(&running);
 
-    if !is_quorate() || !have_etcdctl("a joining control plane") {
+    if !is_quorate() {
         return;
     }
     let ctl = Etcdctl { endpoints: format!("https://127.0.0.1:{}", first.client) };
@@ -212,18 +211,16 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
 }
 
 /// A host name in one place and its address in the other.
+#[requires(etcdctl, host_address)]
 #[test]
 fn members_are_compared_by_where_they_are() {
     let name = Command::new("hostname").output().expect("a host name");
     let name = String::from_utf8(name.stdout).expect("UTF-8").trim().to_string();
-    let Some(address) = std::net::ToSocketAddrs::to_socket_addrs(&(name.as_str(), 1))
+    let address = std::net::ToSocketAddrs::to_socket_addrs(&(name.as_str(), 1))
         .ok()
         .and_then(|mut found| found.find(|a| a.is_ipv4()))
-    else {
-        println!("SKIPPED members_are_compared_by_where_they_are: {name} has no address");
-        return;
-    };
-    let address = address.ip();
+        .expect("the host name has an IPv4 address")
+        .ip();
     let mut cluster = Cluster::prepare("names", 1, &[]);
     let member = &mut cluster.members[0];
     let port = member.peer_port;
@@ -232,9 +229,6 @@ fn members_are_compared_by_where_they_are() {
     member.set_flag("--initial-cluster", &format!("m1=http://{name}:{port}"));
     member.start();
     cluster.wait_ready();
-    if !have_etcdctl("joining by name") {
-        return;
-    }
     // The members are known by address, and the newcomer's list has names.
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     let (client, peer) = (free_port(), free_port());
@@ -289,11 +283,9 @@ fn the_log_may_have_a_disk_of_its_own() {
     cluster.wait_ready();
 }
 
+#[requires(etcdctl)]
 #[test]
 fn old_revisions_are_compacted_by_time() {
-    if !have_etcdctl("automatic compaction") {
-        return;
-    }
     let cluster = Cluster::start("compactor", 1, &["--auto-compaction-retention=2s"]);
     let (member, ctl) = (&cluster.members[0], cluster.members[0].ctl());
     for value in ["1", "2", "3"] {
@@ -345,9 +337,10 @@ fn collector() -> (u16, std::sync::mpsc::Receiver<(String, Vec<u8>)>) {
     (port, hear)
 }
 
+#[requires(etcdctl)]
 #[test]
 fn traces_of_requests_reach_a_collector() {
-    if !is_quorate() || !have_etcdctl("traces") {
+    if !is_quorate() {
         return;
     }
     let (port, hear) = collector();

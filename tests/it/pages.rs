@@ -1,7 +1,8 @@
 //! What docs/ says: its commands run as they stand, its links lead somewhere, and its tables have every row.
 
-use crate::harness::{TempDir, have_etcdctl, is_quorate, tools};
+use crate::harness::{TempDir, is_quorate, tools};
 use quorate::api::errors;
+use quorate_requires::requires;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -22,9 +23,9 @@ pub fn works(page: &str, net: &str) {
     runs(page, &(commands("recovery/README.md") + &commands(page)), net, &[]);
 }
 
-/// `more` are directories of programs that it needs.
+/// `more` are directories of programs that it needs. The test needs `#[requires(etcdctl)]`.
 pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
-    if !is_quorate() || !have_etcdctl(page) {
+    if !is_quorate() {
         return;
     }
     let dir = TempDir::new(&page.replace('/', "-"));
@@ -45,36 +46,43 @@ pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
     assert!(ended.success(), "{page}: {ended}\n{told}");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn members() {
     works("members.md", "127.3.8");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn placement() {
     works("placement.md", "127.3.31");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn keyspaces() {
     works("keyspaces.md", "127.3.11");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn users() {
     works("users.md", "127.3.9");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn disk_full() {
     works("disk-full.md", "127.3.10");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn upgrade() {
     works("upgrade.md", "127.3.32");
 }
 
+#[requires(etcdctl, openssl)]
 #[test]
 fn certificates() {
     runs("tls.md", &commands("tls.md"), "127.3.12", &[]);

@@ -1,7 +1,8 @@
 //! `quoratectl` beside etcdctl 3.5: the same commands to two clusters of one, and every answer, error and
 //! exit code compared. What etcdctl 3.6 says otherwise is named below.
 
-use crate::harness::{Cluster, Ran, is_quorate, named_etcd, tools};
+use crate::harness::{Cluster, Ran, etcd_server, is_quorate, tools};
+use quorate_requires::requires;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -160,9 +161,10 @@ fn plain(text: &str) -> Vec<String> {
     lines.flat_map(|line| line.split(drawn).filter(|part| !part.is_empty()).map(word)).collect()
 }
 
+#[requires(etcd)]
 #[test]
 fn says_what_etcdctl_says() {
-    let Some(etcd) = named_etcd("says_what_etcdctl_says") else { return };
+    let etcd = etcd_server();
     if !is_quorate() {
         return;
     }

@@ -3,40 +3,48 @@
 
 mod snapshots;
 
-use crate::harness::named_etcd;
+use crate::harness::etcd_server;
 use crate::pages::{commands, runs, works};
+use quorate_requires::requires;
 
+#[requires(etcdctl)]
 #[test]
 fn one_member() {
     works("recovery/one-member.md", "127.3.1");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn majority() {
     works("recovery/majority.md", "127.3.2");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn from_a_backup() {
     works("recovery/from-a-backup.md", "127.3.3");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn store_file() {
     works("recovery/store-file.md", "127.3.41");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn machine_images() {
     works("recovery/machine-images.md", "127.3.4");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn bad_deploy() {
     works("recovery/bad-deploy.md", "127.3.5");
 }
 
 /// What a watch does not tell, and what must not be taken for what it is not.
+#[requires(etcdctl)]
 #[test]
 fn continuous_backups_are_whole_or_refused() {
     let commands = r#"
@@ -91,9 +99,10 @@ fn continuous_backups_are_whole_or_refused() {
     runs("whole", commands, "127.3.7", &[]);
 }
 
+#[requires(etcd, etcdctl)]
 #[test]
 fn moving_in_and_out() {
-    let Some(etcd) = named_etcd("moving_in_and_out") else { return };
+    let etcd = etcd_server();
     let beside = etcd.parent().expect("a directory");
     // A restore onto etcd's directory is refused, and leaves it to etcd.
     let onto = "if quorateutl snapshot restore out.db --data-dir old >refusal 2>&1; then exit 1; fi

@@ -4,9 +4,8 @@
 mod full_disk;
 
 use crate::client::Client;
-use crate::harness::{
-    Cluster, Etcdctl, Member, TempDir, free_port, have_etcdctl, http_get, is_quorate,
-};
+use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate};
+use quorate_requires::requires;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -46,11 +45,9 @@ fn newest_revision(ctl: &Etcdctl) -> String {
     rest.chars().take_while(char::is_ascii_digit).collect()
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_quota_that_was_met_is_left_by_the_runbooks_commands() {
-    if !have_etcdctl("a quota that was met") {
-        return;
-    }
     let cluster = Cluster::start("quota", 1, &["--quota-backend-bytes=4194304"]);
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     let value = "x".repeat(100_000);
@@ -94,6 +91,7 @@ async fn changes_that_no_checkpoint_has_written_count_as_well() {
     assert!(taken > 0, "nothing fits");
 }
 
+#[requires(etcdctl)]
 #[tokio::test]
 async fn sizes_are_true_at_once_and_come_down_again() {
     let cluster = Cluster::start("sizes", 1, &["--quota-backend-bytes=25165824"]);
@@ -105,9 +103,6 @@ async fn sizes_are_true_at_once_and_come_down_again() {
     assert!(size >= in_use, "{size} with {in_use} in use");
     // Nine tenths go; nobody asks for a defragmentation, and nobody disarms.
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
-    if !have_etcdctl("sizes that come down") {
-        return;
-    }
     ctl.ok(&["del", "fill/00010", "fill/99999"]);
     ctl.ok(&["compact", "--physical", &newest_revision(&ctl)]);
     let (_, in_use) = sizes(&client).await;
@@ -121,11 +116,9 @@ async fn sizes_are_true_at_once_and_come_down_again() {
     assert!(metrics.contains(&line), "{line} is not in the metrics");
 }
 
+#[requires(etcdctl)]
 #[tokio::test]
 async fn a_defragmentation_stops_nobody_and_runs_alone() {
-    if !have_etcdctl("a defragmentation under load") {
-        return;
-    }
     // With a small cache all of it is written.
     let cluster = Cluster::start("defrag-load", 1, &["--cache-bytes=8388608"]);
     let client = Client::new(&cluster.endpoints());
@@ -164,8 +157,8 @@ async fn a_defragmentation_stops_nobody_and_runs_alone() {
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// `None` where nobody may mount one.
-    fn new(dir: &Path, megabytes: u32) -> Option<SmallDisk> {
+    /// The test needs `#[requires(mount)]`.
+    fn new(dir: &Path, megabytes: u32) -> SmallDisk {
         let at = dir.join("disk");
         std::fs::create_dir_all(&at).expect("a mount point");
         let size = format!("size={megabytes}m");
@@ -173,8 +166,9 @@ impl SmallDisk {
             .args(["-t", "tmpfs", "-o", &size, "quorate-test"])
             .arg(&at)
             .output()
-            .is_ok_and(|output| output.status.success());
-        mounted.then_some(SmallDisk(at))
+            .expect("mount starts");
+        assert!(mounted.status.success(), "{mounted:?}");
+        SmallDisk(at)
     }
 }
 
@@ -184,16 +178,11 @@ impl Drop for SmallDisk {
     }
 }
 
+#[requires(etcdctl, mount)]
 #[tokio::test]
 async fn a_full_disk_still_takes_what_makes_room() {
     let dir = TempDir::new("full-disk");
-    let Some(disk) = SmallDisk::new(dir.path(), 320) else {
-        println!("SKIPPED a full disk: a small file system can only be mounted by root");
-        return;
-    };
-    if !have_etcdctl("a full disk") {
-        return;
-    }
+    let disk = SmallDisk::new(dir.path(), 320);
     let ports = (free_port(), free_port());
     let initial = format!("m1=http://127.0.0.1:{}", ports.1);
     let mut member = Member::new(&disk.0, "m1", ports, &initial, "new", &[]);

@@ -1,9 +1,10 @@
 //! Starts of real processes on restored, incomplete and foreign directories. The decision table
 //! itself is tested on disks in memory, in `src/startup/tests`.
 
-use crate::harness::{Cluster, Member, PATIENCE, Ran, free_port, have_etcdctl, named_etcd};
+use crate::harness::{Cluster, Member, PATIENCE, Ran, etcd_server, free_port};
 use crate::keyspaces::{ctl, ok, tool};
 use crate::notebook::linked;
+use quorate_requires::requires;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -133,11 +134,11 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     assert!(verify(member).stdout.ends_with("\nno damage found\n"));
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_restore_and_a_start_without_data_dir_agree() {
     // Stock etcdctl writes NAME.etcd.
-    let stock = have_etcdctl("default directories").then(|| PathBuf::from("etcdctl"));
-    for tool in [linked("etcdctl"), linked("etcdutl")].into_iter().chain(stock) {
+    for tool in [linked("etcdctl"), linked("etcdutl"), PathBuf::from("etcdctl")] {
         let mut cluster = Cluster::prepare("default-dir", 1, &[]);
         let [file] = snapshots(cluster.dir.path(), ["restored"]);
         let member = &mut cluster.members[0];
@@ -152,9 +153,10 @@ fn a_restore_and_a_start_without_data_dir_agree() {
     }
 }
 
+#[requires(etcd)]
 #[test]
 fn takeover_waits_for_etcd_to_stop_and_can_be_repeated_with_a_wal_dir() {
-    let Some(etcd) = named_etcd("takeover") else { return };
+    let etcd = etcd_server();
     let mut cluster = Cluster::prepare("takeover", 1, &[]);
     let (dir, member) = (cluster.dir.path(), &mut cluster.members[0]);
     let ours = std::mem::replace(&mut member.binary, etcd.clone());
@@ -189,16 +191,17 @@ fn takeover_waits_for_etcd_to_stop_and_can_be_repeated_with_a_wal_dir() {
     assert!(member.data_dir.join("member-etcd.2/snap/db").exists());
 }
 
+#[requires(etcd)]
 #[test]
 fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_others() {
     let mut cluster = Cluster::prepare("initial-state", 3, &[]);
     // The same revision and size: only the contents differ.
     let [right, wrong] = snapshots(cluster.dir.path(), ["right", "wrong"]);
     let ours = linked("etcdutl");
-    let theirs = named_etcd("a takeover beside a restore").map(|it| it.with_file_name("etcdutl"));
+    let theirs = etcd_server().with_file_name("etcdutl");
     let [first, second, odd] = &mut cluster.members[..] else { unreachable!("there are three") };
     restore(&ours, first, &right, &[]);
-    restore(theirs.as_ref().unwrap_or(&ours), second, &right, &[]);
+    restore(&theirs, second, &right, &[]);
     first.start();
     serves(second, "right");
     // The fingerprint outlives the initial state.

@@ -3,12 +3,12 @@
 //! no watcher may miss an event.
 
 use crate::harness::{
-    Member, TempDir, channel, free_port, have_etcdctl, is_quorate, named_etcd, runtime,
-    server_binary, tools,
+    Member, TempDir, channel, etcd_server, free_port, is_quorate, runtime, server_binary, tools,
 };
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
+use quorate_requires::requires;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
@@ -95,10 +95,11 @@ fn run(tool: &str, args: &[&str]) {
     assert!(output.status.success(), "{tool} {args:?}: {output:?}");
 }
 
+#[requires(etcd, etcdctl)]
 #[test]
 fn nobody_loses_anything_by_a_switch() {
-    let Some(etcd) = named_etcd("a live switch") else { return };
-    if !is_quorate() || !have_etcdctl("a live switch") {
+    let etcd = etcd_server();
+    if !is_quorate() {
         return;
     }
     let dir = TempDir::new("switch");

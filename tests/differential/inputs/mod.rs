@@ -31,12 +31,12 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// The releases to compare with, 3.5 first. `None` if there is no etcd 3.5.
-    pub fn releases(test: &str) -> Option<Vec<Etcd>> {
-        let first = crate::servers::etcd_binary(test)?;
+    /// The releases to compare with, 3.5 first. The test needs `#[requires(etcd_35)]`.
+    pub fn releases() -> Vec<Etcd> {
+        let first = crate::servers::etcd_binary();
         let more = std::env::var_os("QUORATE_INPUTS_ETCD").unwrap_or_default();
         let more = std::env::split_paths(&more).filter(|path| path != Path::new(""));
-        Some(std::iter::once(first).chain(more).map(Etcd::at).collect())
+        std::iter::once(first).chain(more).map(Etcd::at).collect()
     }
 
     fn at(server: PathBuf) -> Etcd {

@@ -3,8 +3,9 @@
 
 mod store;
 
-use crate::harness::{named_etcd, repository};
+use crate::harness::{etcd_server, repository};
 use crate::pages::runs;
+use quorate_requires::requires;
 
 /// `up DIR` starts a lone member, and `follow` a backup process that `unfollow` stops gracefully.
 const SHELL: &str = r#"
@@ -47,6 +48,7 @@ fn script(name: &str, net: &str, commands: &str) {
     runs(name, &format!("{SHELL}{commands}"), net, &[]);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn all_keyspaces_are_restored_as_of_one_time() {
     let commands = r#"
@@ -91,6 +93,7 @@ fn all_keyspaces_are_restored_as_of_one_time() {
     script("continuous-keyspaces", "127.3.60", commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
     let commands = r#"
@@ -117,6 +120,7 @@ fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
     runs("continuous-placed", &format!("{cluster}{SHELL}{commands}"), "127.3.61", &[]);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn new_bases_and_compactions_under_writes_leave_no_hole() {
     let commands = r#"
@@ -160,6 +164,7 @@ const HISTORIES: &str = r#"
     up third; test "$(keys)" = "v w x y z"; down
 "#;
 
+#[requires(etcdctl)]
 #[test]
 fn a_recreated_or_rolled_back_cluster_begins_a_new_history() {
     let commands = r#"
@@ -172,13 +177,15 @@ fn a_recreated_or_rolled_back_cluster_begins_a_new_history() {
     script("continuous-histories", "127.3.63", &format!("{HISTORIES}{commands}"));
 }
 
+#[requires(etcd, etcdctl)]
 #[test]
 fn histories_of_etcd_are_told_apart() {
-    let Some(etcd) = named_etcd("histories_of_etcd_are_told_apart") else { return };
+    let etcd = etcd_server();
     let commands = format!("server={}\n{HISTORIES}", etcd.display());
     script("continuous-etcd-histories", "127.3.64", &commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_running_backup_notices_that_the_cluster_was_replaced() {
     let commands = r#"
@@ -193,6 +200,7 @@ fn a_running_backup_notices_that_the_cluster_was_replaced() {
     script("continuous-replaced", "127.3.65", commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn only_covered_times_are_restored() {
     let commands = r#"
@@ -213,6 +221,7 @@ fn only_covered_times_are_restored() {
     script("continuous-times", "127.3.66", commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn expired_tokens_and_restarts_resume_the_stream() {
     let commands = r#"
@@ -230,6 +239,7 @@ fn expired_tokens_and_restarts_resume_the_stream() {
     script("continuous-resume", "127.3.67", commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn verify_finds_any_damaged_or_missing_object() {
     let commands = r#"
@@ -252,6 +262,7 @@ fn verify_finds_any_damaged_or_missing_object() {
     script("continuous-verify", "127.3.68", commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn one_keyspace_is_restored_into_a_running_cluster() {
     let commands = r#"
@@ -276,6 +287,7 @@ fn one_keyspace_is_restored_into_a_running_cluster() {
 
 /// The fixture was written by the first release: `a`=1 and keyspace `team` with `who`=first, a snapshot; then
 /// `a`=2, `leased`=x and `who`=second at 10:10:05; then `b`=1 and a delete of `a` at 10:10:07.
+#[requires(etcdctl)]
 #[test]
 fn format_1_is_restored_and_added_to() {
     let fixture = repository().join("tests/it/continuous/format1");
@@ -300,9 +312,10 @@ fn format_1_is_restored_and_added_to() {
     );
 }
 
+#[requires(etcd, etcdctl)]
 #[test]
 fn etcd_is_followed_without_writing_to_its_log() {
-    let Some(etcd) = named_etcd("etcd_is_followed_without_writing_to_its_log") else { return };
+    let etcd = etcd_server();
     let commands = r#"
         index() { ctl endpoint status -w fields | grep '"RaftIndex"'; }
         up one; follow; covered; before=$(index); covered; test "$(index)" = "$before"
@@ -316,6 +329,7 @@ fn etcd_is_followed_without_writing_to_its_log() {
 }
 
 /// More than the process buffers, and more than HTTP/2's default window on each watch.
+#[requires(etcdctl)]
 #[test]
 fn a_large_backlog_in_several_keyspaces_is_caught_up() {
     let commands = r#"
@@ -328,6 +342,7 @@ fn a_large_backlog_in_several_keyspaces_is_caught_up() {
     script("continuous-backlog", "127.3.74", commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn many_idle_keyspaces_are_followed() {
     let commands = r#"
@@ -341,6 +356,7 @@ fn many_idle_keyspaces_are_followed() {
     script("continuous-many", "127.3.73", commands);
 }
 
+#[requires(etcdctl)]
 #[test]
 fn endpoints_come_from_discovery_srv() {
     // An invalid name fails before any query is sent.

@@ -1,7 +1,8 @@
 //! One snapshot holds every keyspace wherever it is placed, and the tools read store files with their WAL.
 
-use crate::harness::{Cluster, Member, PATIENCE, Ran, have_etcdctl};
+use crate::harness::{Cluster, Member, PATIENCE, Ran};
 use crate::keyspaces::{ask, ctl, ok, tool};
+use quorate_requires::requires;
 use std::time::{Duration, Instant};
 
 #[track_caller]
@@ -64,6 +65,7 @@ fn replicas(at: &Member, flags: &[&str], name: &str) -> (String, usize) {
     (cells[1].to_string(), cells[2].split_whitespace().count())
 }
 
+#[requires(etcdctl)]
 #[test]
 fn one_snapshot_restores_every_keyspace_with_its_settings() {
     let old = Cluster::start("whole", 3, &["--bcrypt-cost=4"]);
@@ -95,14 +97,12 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
     let listing = "default, serving, 1, all, -\nnear, serving, 2, 1, 50 MB\n\
                    far, serving, 42, 1, 50 MB\npair, suspended, 2, 2, 50 MB\n";
     assert_eq!(utl(&["snapshot", "status", &file, "--keyspaces"]).stdout, listing);
-    if have_etcdctl("one_snapshot_restores_every_keyspace_with_its_settings") {
-        let stock = path(&old, "stock.db");
-        here.ctl().ok(&[root, "snapshot", "save", &stock]);
-        assert_eq!(utl(&["snapshot", "status", &stock, "--keyspaces"]).stdout, listing);
-        let ours = utl(&["snapshot", "status", &stock]).stdout;
-        assert_eq!(here.ctl().ok(&["snapshot", "status", &stock]), ours);
-        here.ctl().ok(&["snapshot", "restore", &stock, "--data-dir", &path(&old, "by-etcdctl")]);
-    }
+    let stock = path(&old, "stock.db");
+    here.ctl().ok(&[root, "snapshot", "save", &stock]);
+    assert_eq!(utl(&["snapshot", "status", &stock, "--keyspaces"]).stdout, listing);
+    let ours = utl(&["snapshot", "status", &stock]).stdout;
+    assert_eq!(here.ctl().ok(&["snapshot", "status", &stock]), ours);
+    here.ctl().ok(&["snapshot", "restore", &stock, "--data-dir", &path(&old, "by-etcdctl")]);
     let names = std::fs::read_dir(here.data_dir.join("member/snap")).expect("a directory");
     assert!(names.flatten().all(|entry| !entry.file_name().to_string_lossy().contains("spool")));
 

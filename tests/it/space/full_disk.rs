@@ -2,21 +2,13 @@
 
 use super::{SmallDisk, newest_revision, until};
 use crate::client::Client;
-use crate::harness::{Cluster, Member, TempDir, have_etcdctl, http_get};
+use crate::harness::{Cluster, Member, TempDir, http_get};
 use quorate::api::proto::etcdserverpb as pb;
+use quorate_requires::requires;
 use std::io::Write as _;
 use std::path::PathBuf;
 
 const EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
-
-/// `None` if the test cannot run here.
-fn small_disk(dir: &TempDir, megabytes: u32) -> Option<SmallDisk> {
-    let disk = SmallDisk::new(dir.path(), megabytes);
-    if disk.is_none() {
-        println!("SKIPPED a full disk: a small file system can only be mounted by root");
-    }
-    disk.filter(|_| have_etcdctl("a full disk"))
-}
 
 /// Fills the disk with another file, and returns its path.
 fn fill(disk: &SmallDisk) -> PathBuf {
@@ -44,11 +36,12 @@ fn key(n: usize) -> String {
     format!("k/{n:06}{}", "x".repeat(2_000))
 }
 
+#[requires(etcdctl, mount)]
 #[tokio::test]
 async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
     const KEYS: usize = 20_000;
     let dir = TempDir::new("large-deletion");
-    let Some(disk) = small_disk(&dir, 400) else { return };
+    let disk = SmallDisk::new(dir.path(), 400);
     let mut cluster = Cluster::prepare("large-deletion-log", 1, &[]);
     let (member, data_dir) = (&mut cluster.members[0], disk.0.join("data"));
     member.set_flag("--data-dir", &data_dir.display().to_string());
@@ -90,10 +83,11 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
     until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
 }
 
+#[requires(etcdctl, mount)]
 #[tokio::test]
 async fn a_full_wal_disk_raises_the_alarm_until_it_has_room() {
     let dir = TempDir::new("full-wal");
-    let Some(disk) = small_disk(&dir, 128) else { return };
+    let disk = SmallDisk::new(dir.path(), 128);
     let wal_dir = disk.0.join("wal");
     let cluster =
         Cluster::start("full-wal-data", 1, &[&format!("--wal-dir={}", wal_dir.display())]);
@@ -116,10 +110,11 @@ async fn a_full_wal_disk_raises_the_alarm_until_it_has_room() {
     }
 }
 
+#[requires(etcdctl, mount)]
 #[tokio::test]
 async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     let dir = TempDir::new("one-full");
-    let Some(disk) = small_disk(&dir, 256) else { return };
+    let disk = SmallDisk::new(dir.path(), 256);
     let mut cluster = Cluster::prepare("one-full-others", 3, &[]);
     let data_dir = disk.0.join("data");
     cluster.members[0].set_flag("--data-dir", &data_dir.display().to_string());
