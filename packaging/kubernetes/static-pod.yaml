@@ -1,6 +1,6 @@
-# In the place of kubeadm's /etc/kubernetes/manifests/etcd.yaml, on each control plane node: same certificates, ports and
-# directory. NODE and ADDRESS stand for the node's name and address, CLUSTER for what --initial-cluster is today.
-# docs/kubernetes.md says how to get there from a cluster that runs.
+# Replaces kubeadm's /etc/kubernetes/manifests/etcd.yaml on each control plane node, with the same certificates, ports and
+# directory. Fill in REGISTRY, NODE (the node's name), ADDRESS (its address) and CLUSTER (the value of --initial-cluster).
+# `kubeadm upgrade` overwrites this file unless it is given --etcd-upgrade=false: see docs/kubernetes.md.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -15,7 +15,8 @@ spec:
   securityContext: { seccompProfile: { type: RuntimeDefault } }
   containers:
     - name: etcd
-      image: quorate:0.1.0
+      # kubeadm reads the tag as etcd's version.
+      image: REGISTRY/etcd:3.6.14-quorate.0.2.0
       imagePullPolicy: IfNotPresent
       # Certificates and data belong to root here.
       securityContext: { runAsUser: 0, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] }, readOnlyRootFilesystem: true }
