@@ -6,6 +6,8 @@
 
 use crate::node::readiness::CatchingUp;
 use crate::types::ApiError;
+#[cfg(any(test, feature = "inside"))]
+use crate::types::version::ClusterVersion;
 use tonic::{Code, Status};
 
 macro_rules! table {
@@ -99,6 +101,8 @@ table! {
     BadCopies => FailedPrecondition, "quorate: a keyspace has 1 to 7 copies, each on a voting member that can take it";
     /// The status adds what to do.
     DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
+    /// The status adds the version and the members that hold it back.
+    ClusterVersionTooLow { needed: ClusterVersion::V2, held_back_by: String::new() } => FailedPrecondition, "quorate: the cluster version is too low";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: this is about the cluster's members: ask in the default keyspace";
     /// Not in etcd's table, so Unknown, in the words of its auth package.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";
@@ -119,6 +123,15 @@ impl From<ApiError> for Status {
                     "{text}: delete at most {keys_max} keys at a time, and compact after each batch"
                 ),
             ),
+            ApiError::ClusterVersionTooLow { needed, held_back_by } => {
+                let remedy = match held_back_by.as_str() {
+                    "" => "which all members support: run \"quorate ctl upgrade finalize\"".into(),
+                    members => format!(
+                        "which is held back by {members}: upgrade, start or remove each of these members"
+                    ),
+                };
+                Status::new(code, format!("{text}: this request needs version {needed}, {remedy}"))
+            }
             _ => Status::new(code, text),
         }
     }

@@ -51,6 +51,7 @@ const GENTLE_BYTES_PER_SYNC: u64 = 224 << 10;
 pub struct CheckpointJob {
     store: Store,
     checkpoint: u64,
+    format: u32,
     phase: Phase,
     /// Trees still to write.
     waiting: VecDeque<Changed>,
@@ -129,8 +130,10 @@ impl CheckpointJob {
         if !store.0.poisoned.load(Ordering::Acquire) {
             store.0.epochs.begin(checkpoint);
         }
+        let format = store.0.state().format;
         CheckpointJob {
             checkpoint,
+            format,
             phase: Phase::Compare,
             waiting: VecDeque::new(),
             dropped: VecDeque::new(),
@@ -151,7 +154,7 @@ impl CheckpointJob {
     /// Skips to the meta page, which gets the contents of the newest one.
     pub(super) fn repeating(mut self) -> CheckpointJob {
         let state = self.store.0.state();
-        let meta = Meta { checkpoint: self.checkpoint, ..state.meta.clone() };
+        let meta = Meta { format: self.format, checkpoint: self.checkpoint, ..state.meta.clone() };
         self.catalogue.root = state.catalogue.root.clone();
         drop(state);
         self.in_use_before = meta.used as i64;
@@ -393,6 +396,7 @@ impl CheckpointJob {
         drop(space);
         let root = &self.catalogue.root;
         let meta = Meta {
+            format: self.format,
             identity: store.state().meta.identity,
             checkpoint: self.checkpoint,
             catalogue: root.page(),
@@ -414,6 +418,7 @@ impl CheckpointJob {
         let catalogue = std::mem::take(&mut self.catalogue);
         state.older_metas = self.before.metas_before(&catalogue);
         state.catalogue.replace(&self.before, catalogue);
+        state.older_format = state.meta.format;
         state.meta = meta;
         store.epochs.done();
         drop(state);

@@ -16,9 +16,12 @@ pub struct StoreIdentity {
 
 pub(super) const META_PAGES: u64 = 2;
 const MAGIC: &[u8; 8] = b"quorate\x01";
-/// What this version writes. It reads all before as well: since 2 a record need not have a key, since 3 a
-/// tree may have a buffer, since 4 a keyspace may have a load's id and limits on its history.
-pub const FORMAT: u32 = 4;
+/// The newest format. All earlier ones are read as well. Since 2 a record need not have a key, since 3 a tree may
+/// have a buffer, since 4 a keyspace may have a load's id and limits on its history, since 5 the root group may have
+/// a cluster version.
+pub const FORMAT: u32 = 5;
+/// What is written until `Store::raise_format` is called.
+pub(super) const BASE_FORMAT: u32 = 4;
 
 /// The format of a store whose file begins with these bytes; `None` if it is no store.
 pub fn format_of(head: &[u8]) -> Option<u32> {
@@ -33,6 +36,7 @@ const CRC_AT: usize = META_BYTES - 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
+    pub format: u32,
     pub identity: StoreIdentity,
     pub checkpoint: u64,
     /// The catalogue tree: `None` when it is empty.
@@ -52,6 +56,7 @@ pub(super) struct Meta {
 impl Meta {
     pub fn empty(identity: StoreIdentity, checkpoint: u64) -> Meta {
         Meta {
+            format: BASE_FORMAT,
             identity,
             checkpoint,
             catalogue: None,
@@ -72,7 +77,7 @@ impl Meta {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; PAGE_BYTES];
         out[0..8].copy_from_slice(MAGIC);
-        out[8..12].copy_from_slice(&FORMAT.to_le_bytes());
+        out[8..12].copy_from_slice(&self.format.to_le_bytes());
         out[12..16].copy_from_slice(&(PAGE_BYTES as u32).to_le_bytes());
         let words = [
             self.checkpoint,
@@ -120,6 +125,7 @@ impl Meta {
         let word = |i: usize| u64_at(bytes, 16 + 8 * i);
         let reference = |at: usize| Some(PageRef::decode(&bytes[at..])).filter(|r| r.page != 0);
         let meta = Meta {
+            format,
             checkpoint: word(0),
             identity: StoreIdentity {
                 cluster: ClusterId(word(1)),

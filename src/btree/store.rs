@@ -6,7 +6,7 @@ use super::cache::Cache;
 use super::catalogue::{self, Catalogue, OlderMetas};
 use super::checkpoint::CheckpointJob;
 use super::epoch::{Epochs, PageHold, Pin};
-use super::meta::{META_PAGES, Meta, StoreIdentity};
+use super::meta::{BASE_FORMAT, FORMAT, META_PAGES, Meta, StoreIdentity};
 use super::node::{Child, Counters, Root, Shape};
 use super::page::PAGE_BYTES;
 use super::pager::Pager;
@@ -73,6 +73,10 @@ pub(super) struct StoreInner {
 #[derive(Debug)]
 pub(super) struct State {
     pub meta: Meta,
+    /// The format of the other meta page; `BASE_FORMAT` if that is not valid.
+    pub older_format: u32,
+    /// The format of the checkpoints to come. It is not durable yet.
+    pub format: u32,
     pub catalogue: Catalogue,
     /// Where the other valid checkpoint differs.
     pub older_metas: OlderMetas,
@@ -207,6 +211,8 @@ impl Store {
             file_pages: AtomicU64::new(pages),
         };
         let catalogue = catalogue::read(&pager, &newest)?;
+        let older_format = older.as_ref().map_or(BASE_FORMAT, |older| older.format);
+        let format = newest.format.max(BASE_FORMAT);
         // A damaged older checkpoint is no reason to refuse the newest: it counts as absent.
         let older = older.and_then(|older| {
             let read = catalogue::read(&pager, &older).ok()?;
@@ -214,7 +220,14 @@ impl Store {
         });
         let (older, older_metas) = older.unzip();
         let older_metas = older_metas.unwrap_or_default();
-        let state = State { meta: newest.clone(), catalogue, older_metas, part: None };
+        let state = State {
+            meta: newest.clone(),
+            older_format,
+            format,
+            catalogue,
+            older_metas,
+            part: None,
+        };
         Ok(Store(Arc::new(StoreInner {
             disk,
             pager,
@@ -253,6 +266,25 @@ impl Store {
     /// Number of the newest durable checkpoint.
     pub fn checkpoint(&self) -> u64 {
         self.0.state().meta.checkpoint
+    }
+    /// Makes the checkpoints that begin from now on write `format`, unless the store has a newer one.
+    ///
+    /// A binary that does not know the format of one meta page uses the other, so it takes two checkpoints to lock
+    /// it out. If both are empty, a binary that comes in between loses nothing.
+    pub fn raise_format(&self, format: u32) {
+        assert!(format <= FORMAT, "store format {format} does not exist");
+        let mut state = self.0.state();
+        state.format = state.format.max(format);
+    }
+    /// The format that a binary must know to open the store: the lower one of the two meta pages.
+    pub fn durable_format(&self) -> u32 {
+        let state = self.0.state();
+        state.meta.format.min(state.older_format)
+    }
+    /// Whether a meta page still lacks the format that `raise_format` has asked for.
+    pub fn is_raising_format(&self) -> bool {
+        let state = self.0.state();
+        state.format > state.meta.format.min(state.older_format).max(BASE_FORMAT)
     }
     /// Keeps the pages of the newest durable checkpoint from being reused.
     pub fn hold_pages(&self) -> PageHold {

@@ -367,6 +367,10 @@ fn root_command() -> impl Strategy<Value = RootCommand> {
             .prop_map(|(id, limits)| RootCommand::LimitKeyspace { group: GroupId(id), limits }),
         place_command().prop_map(RootCommand::Place),
         ".{0,8}".prop_map(|target| RootCommand::SetDowngrade { target }),
+        any::<(u32, [u64; 2])>().prop_map(|(version, members)| RootCommand::SetClusterVersion {
+            version: crate::types::version::ClusterVersion(version),
+            members: members.map(NodeId).to_vec(),
+        }),
     ]
 }
 

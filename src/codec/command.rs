@@ -21,6 +21,7 @@ use crate::types::command::{
     RangeRequest, RequestOp, RootCommand, SortOrder, SortTarget, TxnRequest,
 };
 use crate::types::keyspace::LoadId;
+use crate::types::version::ClusterVersion;
 use crate::types::{
     GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, Phase, RequestId, Term, limits,
 };
@@ -50,6 +51,7 @@ const LOAD: u8 = 19;
 const KEYSPACE_LOADED: u8 = 20;
 const PLACE: u8 = 21;
 const CREATE_TO_LOAD_WITH_ID: u8 = 22;
+const SET_CLUSTER_VERSION: u8 = 23;
 
 // When a keyspace is destroyed.
 const IN_ANY_PHASE: u8 = 0;
@@ -298,6 +300,12 @@ fn encode_root(command: &RootCommand, out: &mut BytesMut) {
             out.put_u8(SET_DOWNGRADE);
             put_bytes(out, target.as_bytes());
         }
+        RootCommand::SetClusterVersion { version, members } => {
+            out.put_u8(SET_CLUSTER_VERSION);
+            out.put_u32_le(version.0);
+            put_varint(out, members.len() as u64);
+            members.iter().for_each(|id| out.put_u64_le(id.0));
+        }
     }
 }
 
@@ -342,6 +350,10 @@ fn decode_root(tag: u8, r: &mut Reader<'_>) -> Result<Option<RootCommand>, Decod
         },
         PLACE => RootCommand::Place(decode_place(r)?),
         SET_DOWNGRADE => RootCommand::SetDowngrade { target: r.string("target version")? },
+        SET_CLUSTER_VERSION => RootCommand::SetClusterVersion {
+            version: ClusterVersion(r.u32_le("cluster version")?),
+            members: r.list(8, "prepared members", |r| r.u64_le("member id").map(NodeId))?,
+        },
         _ => return Ok(None),
     }))
 }

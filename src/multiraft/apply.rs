@@ -2,9 +2,9 @@
 //! entries against them, one job at a time.
 //!
 //! What it promises: same entries in, same state and verdicts on every node. An entry at or below
-//! the applied index is skipped (it comes again after a crash); a gap is a broken invariant. An
-//! entry nobody can decode changes nothing, on every node alike. A `StorageError` stops the
-//! member; nothing of the batch is then answered.
+//! the applied index is skipped (it comes again after a crash); a gap is a broken invariant. A
+//! `StorageError` stops the member; nothing of the batch is then answered. An entry that cannot be
+//! decoded is such an error, because another release may be able to apply it.
 //!
 //! What it refuses to know: terms and leaders, clocks, who waits (it filters by this process's
 //! `origin` only so that it need not keep replies nobody here asked for).
@@ -319,6 +319,7 @@ impl Applier {
             self.compacting.insert(group);
         }
         if batch.root_changed {
+            self.prepare_version(self.root.version);
             self.follow_catalogue()?;
         }
         self.store.settle();
@@ -465,7 +466,11 @@ impl GroupState {
         Box::new(GroupState { keyspace, meta, deferred: Vec::new(), is_used: true })
     }
 
-    /// Does nothing for an entry that is no command anyone can decode.
+    fn unknown_entry(&self, entry: &Entry, cause: impl ToString) -> StorageError {
+        let (group, index) = (self.keyspace.group(), entry.index);
+        StorageError::UnknownEntry { group, index, cause: cause.to_string() }
+    }
+
     fn command(
         &mut self,
         entry: &Entry,
@@ -473,8 +478,8 @@ impl GroupState {
         root: Option<&mut Membership>,
         batch: &mut Gathering,
     ) -> Result<(), StorageError> {
-        let Ok(proposal) = decode_proposal(&entry.data) else { return Ok(()) };
-        let Proposal { id, caller, command } = proposal;
+        let Proposal { id, caller, command } =
+            decode_proposal(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
         let command = match command {
             AnyCommand::Keyspace(command) => command,
             AnyCommand::Root(command) => {
@@ -538,13 +543,14 @@ impl GroupState {
         root: Option<&mut Membership>,
         batch: &mut Gathering,
     ) -> Result<(), StorageError> {
-        let Ok(change) = decode_conf_change(&entry.data) else {
-            batch.confs.push((entry.index, None));
-            return Ok(());
-        };
+        let change =
+            decode_conf_change(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
         let next = conf_change::changed(&self.meta.conf, &change).ok();
         let leaves = change.changes.is_empty();
         let verdict = match (root, decode_context(&change.context)) {
+            (Some(_), None) if !change.context.is_empty() => {
+                return Err(self.unknown_entry(entry, "it is an unknown membership change"));
+            }
             (Some(place), None) if leaves => {
                 if let Some(conf) = &next {
                     Arc::make_mut(place.root).on_left_joint(place.tree, conf)?;
@@ -685,6 +691,7 @@ impl Applier {
         }
         if group == GroupId::ROOT {
             self.replace_root(&mut trees)?;
+            self.prepare_version(self.root.version);
         }
         let keyspace = Keyspace::from_trees(group, trees)?;
         self.space.set_expiry_cost(group, keyspace.expiry_cost());

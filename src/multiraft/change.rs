@@ -110,7 +110,7 @@ pub fn encode_context(request: RequestId, change: &RootChange) -> Bytes {
     out.freeze()
 }
 
-/// `None` for bytes that are no context: such a change is refused by every node alike.
+/// `None` for bytes that are no context.
 pub fn decode_context(bytes: &Bytes) -> Option<(RequestId, RootChange)> {
     let mut reader = Reader::new(bytes);
     let request = RequestId {

@@ -14,6 +14,7 @@ use super::meta::GroupMeta;
 use super::root::ROOT_TREE;
 use crate::btree::{CheckpointDone, CheckpointJob, TreeKind, View};
 use crate::types::message::SnapshotMeta;
+use crate::types::version::ClusterVersion;
 use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term, limits};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -206,6 +207,17 @@ impl Applier {
     pub fn begin_checkpoint(&mut self) -> Result<CheckpointJob, StorageError> {
         let trees = self.checkpoint_trees()?;
         Ok(self.begin_checkpoint_with(trees))
+    }
+
+    /// Raises the store format, so that a binary without `version` refuses the data directory. The next
+    /// checkpoints are empty ones, until both meta pages have the format (`Store::raise_format`).
+    pub fn prepare_version(&mut self, version: ClusterVersion) {
+        self.store.raise_format(version.store_format());
+    }
+
+    /// The version that the data directory durably requires.
+    pub fn prepared_version(&self) -> ClusterVersion {
+        ClusterVersion::of_store_format(self.store.durable_format())
     }
 
     /// Begins a checkpoint that saves nothing: see `Store::begin_empty_checkpoint`.

@@ -22,9 +22,10 @@ use crate::btree::Tree;
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
 use crate::types::reply::RootReply;
+use crate::types::version::ClusterVersion;
 use crate::types::{
-    ApiError, ConfChange, ConfState, Incarnation, LogIndex, Member, NodeId, Phase, RequestId,
-    RootCommand, StorageError,
+    ApiError, ConfChange, ConfState, GroupId, Incarnation, LogIndex, Member, NodeId, Phase,
+    RequestId, RootCommand, StorageError,
 };
 use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,8 @@ pub struct RootState {
     pub catalogue: Catalogue,
     /// The version that the cluster was told to go down to; empty if it was not.
     pub downgrade: String,
+    /// Version 1 has no row, so that release 0.1 can read the tree.
+    pub version: ClusterVersion,
 }
 
 impl RootState {
@@ -334,7 +337,34 @@ impl RootState {
                 self.set_downgrade(tree, target)?;
                 Ok(RootReply::Done)
             }
+            RootCommand::SetClusterVersion { version, members } => {
+                self.set_version(tree, at, version, &members)?.map(|()| RootReply::Done)
+            }
         })
+    }
+
+    fn set_version(
+        &mut self,
+        tree: &mut Tree,
+        at: LogIndex,
+        version: ClusterVersion,
+        prepared: &[NodeId],
+    ) -> Result<Result<(), ApiError>, StorageError> {
+        // First: the member that was added since the proposal may be this one, and lack the version.
+        if self.members.keys().any(|id| !prepared.contains(id)) {
+            return Ok(Err(ApiError::Unhealthy));
+        }
+        if version > ClusterVersion::LATEST {
+            let latest = ClusterVersion::LATEST;
+            let cause =
+                format!("it sets cluster version {version}, and this release supports {latest}");
+            return Err(StorageError::UnknownEntry { group: GroupId::ROOT, index: at, cause });
+        }
+        if version > self.version {
+            tree.put(&row(VERSION, 0), Bytes::copy_from_slice(&version.0.to_le_bytes()), true)?;
+            self.version = version;
+        }
+        Ok(Ok(()))
     }
 
     /// A member tells its name and addresses and binds its data directory.
@@ -414,6 +444,15 @@ impl RootState {
                     let text = std::str::from_utf8(&value).map_err(|_| damaged("no version"))?;
                     root.downgrade = text.to_string();
                 }
+                VERSION => {
+                    let bytes = value[..].try_into().map_err(|_| damaged("no cluster version"))?;
+                    root.version = ClusterVersion(u32::from_le_bytes(bytes));
+                    if !(ClusterVersion::V2..=ClusterVersion::LATEST).contains(&root.version) {
+                        return Err(damaged(
+                            "a cluster version that this release does not support",
+                        ));
+                    }
+                }
                 tag => root.catalogue.load_row(tag, number, &value).map_err(damaged)?,
             }
         }
@@ -458,6 +497,7 @@ const MEMBER: u8 = b'm';
 const REMOVED: u8 = b'r';
 const DEPARTING: u8 = b'd';
 const DOWNGRADE: u8 = b'v';
+const VERSION: u8 = b'V';
 
 pub(super) fn row(tag: u8, id: u64) -> [u8; 9] {
     let mut key = [tag; 9];

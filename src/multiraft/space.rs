@@ -89,11 +89,14 @@ impl Applier {
 
     /// Whether an empty checkpoint should begin.
     pub fn is_release_due(&self) -> bool {
-        self.space.wants_release && self.running.is_none()
+        (self.space.wants_release || self.store.is_raising_format()) && self.running.is_none()
     }
 
     /// Begins a checkpoint if the disk has room for it.
     pub fn try_begin_checkpoint(&mut self) -> Result<Attempt, StorageError> {
+        if self.store.is_raising_format() {
+            return Ok(Attempt::Releasing(self.begin_release()));
+        }
         let is_short = self.is_short_of_space();
         if is_short {
             self.groups.values().for_each(|state| state.keyspace.release_pins());

@@ -8,6 +8,7 @@
 use crate::codec::raft::{decode_message, encode_message};
 use crate::codec::varint::{put_bool, put_bytes, put_varint, put_zigzag};
 use crate::codec::{DecodeError, Reader};
+use crate::types::version::ClusterVersion;
 use crate::types::{ApiError, GroupId, LeaseId, LogIndex, Message, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -54,6 +55,22 @@ pub enum NodeMessage {
         error: ApiError,
     },
     Pulse(Pulse),
+    VersionReport(VersionReport),
+    /// Asks the receiver to give up rolling back to a release that lacks `version` (`node::upgrade`).
+    PrepareVersion {
+        version: ClusterVersion,
+        /// No operator has asked for it.
+        is_automatic: bool,
+    },
+}
+
+/// Where the sender stands in an upgrade that is not finalized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VersionReport {
+    /// The version that its data directory durably requires.
+    pub prepared: ClusterVersion,
+    /// It does not finalize without the operator's command.
+    pub hold: bool,
 }
 
 /// A node's sign of life, in place of the heartbeats of all groups that rest (`node::rest`).
@@ -116,6 +133,26 @@ pub enum LeaseOutcome {
 }
 
 impl NodeMessage {
+    /// The lowest version whose members can decode this message. The match has no wildcard, so that a new message
+    /// has to choose.
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            NodeMessage::Raft(_)
+            | NodeMessage::SnapshotFetch(_)
+            | NodeMessage::SnapshotChunk(_)
+            | NodeMessage::SnapshotGone { .. }
+            | NodeMessage::LeaseAsk { .. }
+            | NodeMessage::LeaseTold { .. }
+            | NodeMessage::MembershipAsk { .. }
+            | NodeMessage::StateHashes { .. }
+            | NodeMessage::MembershipRefused { .. }
+            | NodeMessage::Pulse(_) => ClusterVersion::V1,
+            NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
+                ClusterVersion::V2
+            }
+        }
+    }
+
     /// Appends the payload of one frame.
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
@@ -204,6 +241,16 @@ impl NodeMessage {
                     out.put_u64_le(*hash);
                 }
             }
+            NodeMessage::VersionReport(VersionReport { prepared, hold }) => {
+                out.put_u8(11);
+                out.put_u32_le(prepared.0);
+                put_bool(out, *hold);
+            }
+            NodeMessage::PrepareVersion { version, is_automatic } => {
+                out.put_u8(12);
+                out.put_u32_le(version.0);
+                put_bool(out, *is_automatic);
+            }
         }
     }
 
@@ -281,6 +328,14 @@ impl NodeMessage {
                 missed: r
                     .list(1, "groups without a leader", |r| Ok(GroupId(r.varint("group")?)))?,
             }),
+            11 => NodeMessage::VersionReport(VersionReport {
+                prepared: ClusterVersion(r.u32_le("prepared version")?),
+                hold: r.bool("hold flag")?,
+            }),
+            12 => NodeMessage::PrepareVersion {
+                version: ClusterVersion(r.u32_le("cluster version")?),
+                is_automatic: r.bool("automatic flag")?,
+            },
             _ => return Err(r.error("kind of node message")),
         })
     }
@@ -394,6 +449,15 @@ mod tests {
             any::<(u64, u64, u64)>().prop_map(|(a, b, c)| {
                 let resting = vec![(GroupId(a), Term(b), LogIndex(c))];
                 NodeMessage::Pulse(Pulse { resting, missed: vec![GroupId(b), GroupId(c)] })
+            }),
+            any::<(u32, bool)>().prop_map(|(prepared, hold)| {
+                NodeMessage::VersionReport(VersionReport {
+                    prepared: ClusterVersion(prepared),
+                    hold,
+                })
+            }),
+            any::<(u32, bool)>().prop_map(|(version, is_automatic)| {
+                NodeMessage::PrepareVersion { version: ClusterVersion(version), is_automatic }
             }),
             (request(), 0..REFUSALS.len()).prop_map(|(id, at)| {
                 NodeMessage::MembershipRefused { id, error: REFUSALS[at].clone() }

@@ -4,6 +4,7 @@
 pub use super::agreement::Difference;
 use super::deletions::Counting;
 use super::membership::MembershipChange;
+use super::upgrade::UpgradeStatus;
 use crate::multiraft::apply::{AppliedBatch, AppliedEntry, Pressure};
 use crate::multiraft::snapshots::ChunkInstalled;
 use crate::multiraft::space::StoreSpace;
@@ -14,6 +15,7 @@ use crate::raft;
 use crate::types::auth::Caller;
 use crate::types::message::SnapshotMeta;
 use crate::types::reply::{Reply, RootReply};
+use crate::types::version::ClusterVersion;
 use crate::types::{
     Command, Entry, GroupId, Incarnation, LeaseId, LogIndex, Member, NodeId, RootCommand, Term,
 };
@@ -43,6 +45,11 @@ pub enum Action {
     /// A stream to and from `peer` is up (from then on its messages are expected).
     PeerUp {
         peer: NodeId,
+    },
+    /// The handshake of that stream has shown the newest cluster version that `peer` supports.
+    PeerSupports {
+        peer: NodeId,
+        version: ClusterVersion,
     },
     /// The stream to `peer` broke: what was sent lately may be lost.
     PeerDown {
@@ -102,6 +109,14 @@ pub enum Action {
         token: Token,
         change: MembershipChange,
     },
+    /// Answered with `Answer::Upgrade` at once.
+    UpgradeStatus {
+        token: Token,
+    },
+    /// Answered with `Answer::Upgrade` once the cluster has the newest version that this member supports.
+    FinalizeUpgrade {
+        token: Token,
+    },
     /// The client has gone: forget its request. Nothing is answered.
     Cancel {
         token: Token,
@@ -128,6 +143,10 @@ pub enum Action {
     /// A checkpoint is durable; per group that either valid meta knows, the index that both hold.
     CheckpointDone {
         held: Vec<(GroupId, LogIndex)>,
+    },
+    /// The data directory durably requires this version.
+    VersionPrepared {
+        version: ClusterVersion,
     },
     /// How full things are, when no batch tells.
     Space {
@@ -224,6 +243,7 @@ pub enum Answer {
         member: Option<Member>,
         members: Vec<Member>,
     },
+    Upgrade(Box<UpgradeStatus>),
 }
 
 /// Why a peer's frames are not taken.

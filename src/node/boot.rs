@@ -413,13 +413,16 @@ impl Recovery {
         let store = Store::open(disk.clone(), &path, config.store)?;
         config.core.incarnation = store.identity().incarnation;
         // Before the WAL is touched: this reads pages, which may be damaged.
-        let applier = Applier::open(
+        let mut applier = Applier::open(
             store.clone(),
             path,
             config.core.origin,
             config.checkpoint,
             config.store.cache_bytes as u64,
         )?;
+        if is_of_new_cluster(&applier.root(), &replicas) && !config.core.upgrade.hold {
+            applier.prepare_version(config.core.upgrade.supported);
+        }
         let mut starts = Vec::new();
         for (group, boot) in replicas {
             starts.push(GroupStart { group, boot, state: applier.boot_batch(group)? });
@@ -443,6 +446,7 @@ impl Recovery {
         record_wal_dir(&*disk, &config)?;
         let orphans = orphans.into_iter().map(|(group, log)| (group, logged(log))).collect();
         let mut core = Core::new(config.core, starts, applier.root(), orphans);
+        core.upgrade.prepared = applier.prepared_version();
         core.counters.log_starts_amended = log_starts_amended;
         let snapshots = SnapshotServer::new(config.chunk_bytes);
         let installer = Installer::new(store.clone());
@@ -454,6 +458,14 @@ impl Recovery {
             lock,
         })
     }
+}
+
+/// Whether the member is a first member of a new or restored cluster, and has logged nothing yet. Such a member has
+/// no earlier release to go back to.
+fn is_of_new_cluster(root: &RootState, replicas: &[(GroupId, raft::Boot)]) -> bool {
+    !root.members.is_empty()
+        && root.members.values().all(|member| member.incarnation.is_none())
+        && replicas.iter().all(|(_, boot)| boot.last == boot.applied)
 }
 
 /// Records `--wal-dir`, so that a later start with another value can say where the WAL is.

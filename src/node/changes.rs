@@ -7,7 +7,7 @@ use super::membership::{
     Health, MembershipChange, check_change, check_learners, decode_change, encode_change,
 };
 use super::requests::RequestKind;
-use crate::multiraft::change::{RootChange, decode_context};
+use crate::multiraft::change::{RootChange, decode_context, encode_context};
 use crate::multiraft::turn::SoftState;
 use crate::multiraft::wire::NodeMessage;
 use crate::raft::{Dropped, Input, Role, quorum};
@@ -98,6 +98,10 @@ impl Core {
             }
         }
         let change = if further { RootChange::Depart(Box::new(change)) } else { change };
+        // An entry beyond the decoder's limits would stop every member.
+        if decode_context(&encode_context(id, &change)).is_none() {
+            return Err(ApiError::BadMemberUrls);
+        }
         self.propose_conf(id, change);
         Ok(())
     }

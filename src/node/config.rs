@@ -5,6 +5,7 @@
 
 use super::compactor::Retention;
 use super::rest::Rests;
+use super::upgrade::UpgradeConfig;
 use crate::codec::raft::encode_conf_change;
 use crate::multiraft::host::TrimPolicy;
 use crate::raft;
@@ -53,6 +54,7 @@ pub struct CoreConfig {
     pub lost_ms: u64,
     /// How much history the leader keeps; `None` is all.
     pub auto_compaction: Option<Retention>,
+    pub upgrade: UpgradeConfig,
 }
 
 impl CoreConfig {
@@ -93,6 +95,7 @@ impl CoreConfig {
             deleted_grace_ms: DELETED_GRACE_MS,
             lost_ms: 300_000,
             auto_compaction: None,
+            upgrade: UpgradeConfig::default(),
         }
     }
 

@@ -26,6 +26,7 @@ use super::moves::Moves;
 use super::news;
 use super::reads::{ROUND_RETRY_MS, Reader};
 use super::requests::{INSIDE_SEQ, Request, RequestKind};
+use super::upgrade::Upgrade;
 use super::weights::Weights;
 use crate::multiraft::apply::{AppliedBatch, Pressure};
 use crate::multiraft::folding::Folding;
@@ -121,6 +122,9 @@ pub struct Core {
     pub(super) moves: Moves,
     pub(super) weights: Weights,
     pub(super) leaders: Leaders,
+    pub(super) upgrade: Upgrade,
+    /// No dropped proposal is logged before this time.
+    pub(super) tell_dropped_at_ms: u64,
     pub(super) counters: CoreCounters,
 }
 
@@ -215,6 +219,8 @@ impl Core {
             moves: Moves::default(),
             weights: Weights::default(),
             leaders: Leaders::default(),
+            upgrade: Upgrade::new(),
+            tell_dropped_at_ms: 0,
             counters: CoreCounters::default(),
         }
     }
@@ -232,6 +238,7 @@ impl Core {
             Action::Tick { now_ms } => self.tick(now_ms),
             Action::Frame { from, incarnation, message } => self.frame(from, incarnation, message),
             Action::PeerUp { peer } => self.peer(peer, true),
+            Action::PeerSupports { peer, version } => self.peer_supports(peer, version),
             Action::PeerDown { peer } => {
                 self.peer(peer, false);
                 self.unreachable(peer);
@@ -250,6 +257,9 @@ impl Core {
             Action::LeaseTtl { group, token, lease } => self.ask_lease(group, token, lease, false),
             Action::Transfer { group, token, to } => self.transfer(group, token, to),
             Action::Membership { token, change } => self.change_membership(token, change),
+            Action::UpgradeStatus { token } => self.reply_upgrade_status(token),
+            Action::FinalizeUpgrade { token } => self.finalize_upgrade(token),
+            Action::VersionPrepared { version } => self.version_prepared(version),
             Action::Cancel { token } => self.cancel(token),
             Action::Persisted { batch } => self.host.persisted(batch),
             Action::Applied { batch } => self.applied(*batch),
@@ -482,6 +492,7 @@ impl Core {
         self.tell_forgotten();
         self.tick_leaders();
         self.publish();
+        self.tick_upgrade();
         self.tick_removal();
         if let Some((stop, _)) = self.forgot.filter(|(_, at)| now >= *at) {
             self.stop_for = Some(stop);
@@ -561,6 +572,7 @@ impl Core {
                         self.counters.frames_refused += 1;
                     } else if !is_lost
                         && self.is_of_this_life(&message)
+                        && self.admits_forwarded(&mut message)
                         && self.disk_admits(&mut message)
                     {
                         match message.body {
@@ -589,6 +601,10 @@ impl Core {
                 if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
                     entry.agreement.told(from, hashes);
                 }
+            }
+            NodeMessage::VersionReport(report) => self.version_reported(from, report),
+            NodeMessage::PrepareVersion { version, is_automatic } => {
+                self.prepare_version(version, is_automatic);
             }
             NodeMessage::MembershipAsk { id, change } => self.membership_asked(from, id, &change),
             NodeMessage::MembershipRefused { id, error } => {
@@ -808,6 +824,7 @@ impl Core {
         let node = self.config.node;
         self.follow_catalogue();
         self.check_removal();
+        self.follow_version();
         let bound = self.root.members.get(&node).and_then(|member| member.incarnation);
         if bound.is_some_and(|bound| bound != self.config.incarnation) {
             self.stop_for = Some(StopReason::IncarnationRefused);
@@ -872,6 +889,7 @@ impl Core {
     }
 
     pub(super) fn send(&mut self, to: NodeId, message: NodeMessage) {
+        assert!(self.may_send(to, &message), "member {to} may not know the message {message:?}");
         self.outbox.other(to, message);
     }
 

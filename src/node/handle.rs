@@ -14,12 +14,14 @@ use super::share::Share;
 use super::shared::{Ended, Shared, lock};
 use super::slots::{Figures, GroupSlot};
 use super::telling::Teller;
+use super::upgrade::UpgradeStatus;
 use super::watching::WatchStream;
 use crate::auth::AuthState;
 use crate::io::{BoxFuture, Mono, TaskKind};
 use crate::multiraft::RootState;
 use crate::mvcc::watch::HubCounts;
 use crate::mvcc::{KeyspaceView, LateRange, ReadError};
+use crate::transport::book::Release;
 use crate::transport::{Peers, Tunnel};
 use crate::types::auth::Caller;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
@@ -504,6 +506,30 @@ impl NodeHandle {
         match self.ask(|token| Action::Membership { token, change }).await? {
             Answer::Members { member, members } => Ok((member, members)),
             other => unreachable!("a change of the membership was answered with {other:?}"),
+        }
+    }
+
+    /// The release that a member runs. `None` if it has not answered since this member started.
+    pub fn release_of(&self, member: NodeId) -> Option<Release> {
+        if member == self.shared.node {
+            return Some(Release::own());
+        }
+        self.shared.streams.get()?.release(member)
+    }
+
+    pub async fn upgrade_status(&self) -> Result<UpgradeStatus, ApiError> {
+        self.ask_upgrade(|token| Action::UpgradeStatus { token }).await
+    }
+
+    /// Raises the cluster version to the newest that this member supports. No member can be rolled back afterwards.
+    pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus, ApiError> {
+        self.ask_upgrade(|token| Action::FinalizeUpgrade { token }).await
+    }
+
+    async fn ask_upgrade(&self, action: fn(Token) -> Action) -> Result<UpgradeStatus, ApiError> {
+        match self.ask(action).await? {
+            Answer::Upgrade(status) => Ok(*status),
+            other => unreachable!("a question about the upgrade was answered with {other:?}"),
         }
     }
 

@@ -62,6 +62,7 @@ pub mod streams;
 pub mod survivor;
 pub mod telling;
 pub mod tokens;
+pub mod upgrade;
 pub mod watching;
 mod weights;
 

@@ -10,6 +10,7 @@ use crate::multiraft::root::RootState;
 use crate::multiraft::turn::SoftState;
 use crate::types::command::AlarmKind;
 use crate::types::placement::{Members, Reason};
+use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, Member, NodeId, Term};
 use std::collections::BTreeSet;
 
@@ -64,6 +65,12 @@ pub enum News {
         member: NodeId,
         alarm: AlarmKind,
     },
+    /// The cluster version has risen.
+    ClusterVersion(ClusterVersion),
+    /// A peer has forwarded a proposal that this member could not apply.
+    ProposalDropped {
+        from: NodeId,
+    },
 }
 
 impl News {
@@ -83,6 +90,8 @@ impl News {
             News::KeyspaceMoves { .. } => "KeyspaceMoves",
             News::AlarmRaised { .. } => "AlarmRaised",
             News::AlarmDisarmed { .. } => "AlarmDisarmed",
+            News::ClusterVersion(_) => "ClusterVersion",
+            News::ProposalDropped { .. } => "ProposalDropped",
         }
     }
 }
@@ -116,6 +125,9 @@ pub(super) struct Leaderless {
 /// What has changed from one membership to the next.
 pub(super) fn of_members(before: &RootState, after: &RootState) -> Vec<News> {
     let mut news = Vec::new();
+    if after.version != before.version {
+        news.push(News::ClusterVersion(after.version));
+    }
     for (id, was) in &before.members {
         if !after.members.contains_key(id) {
             news.push(News::MemberRemoved(was.clone()));

@@ -8,18 +8,21 @@
 use super::action::{Answer, Token};
 use super::core::Core;
 use super::deletions::Unproposed;
+use super::effect::{Effect, Told};
 use super::groups::MembershipRead;
 use super::membership::MembershipChange;
+use super::news::News;
 use super::quota;
 use super::reads::{Reader, Waiting};
-use crate::codec::command::{decode_request_id, encode_proposal};
+use crate::codec::command::{decode_proposal, decode_request_id, encode_proposal};
 use crate::multiraft::apply::{AppliedEntry, Outcome};
 use crate::mvcc::quota_cost;
 use crate::raft::{Dropped, quorum};
 use crate::types::auth::Caller;
 use crate::types::command::{AlarmKind, Proposal};
 use crate::types::{
-    AnyCommand, ApiError, Command, GroupId, LeaseId, NodeId, RequestId, RootCommand, limits,
+    AnyCommand, ApiError, Command, GroupId, LeaseId, Message, MessageBody, NodeId, RequestId,
+    RootCommand, limits,
 };
 use bytes::Bytes;
 
@@ -118,8 +121,14 @@ impl Core {
         // What was the largest put has a little more around it; gRPC has bounded that.
         let loads = matches!(command, AnyCommand::Keyspace(Command::Load(_)));
         let adds_metadata = quota::adds_metadata(&command);
+        if let Err(error) = self.check_version(command.min_version()) {
+            return self.reply(token, Err(error));
+        }
+        let is_put = matches!(command, AnyCommand::Keyspace(Command::Put(_)));
         let data = encode_proposal(&Proposal { id, caller, command });
-        if data.len() > self.config.request_bytes_max && !loads {
+        // The decoder has limits of its own, and an entry beyond them would stop every member. A put has none.
+        let is_decodable = || is_put || decode_proposal(&data).is_ok();
+        if data.len() > self.config.request_bytes_max && !loads || !is_decodable() {
             return self.reply(token, Err(ApiError::RequestTooLarge));
         }
         if let Some(error) = refused {
@@ -138,6 +147,29 @@ impl Core {
         let entry = self.group_mut(group);
         entry.promised_bytes = entry.promised_bytes.saturating_add(cost);
         self.dispatch(seq);
+    }
+
+    /// Removes the forwarded proposals that a member could not apply: once committed, they would stop every member.
+    /// False if nothing is left of the message.
+    pub(super) fn admits_forwarded(&mut self, message: &mut Message) -> bool {
+        let MessageBody::Propose { data } = &mut message.body else { return true };
+        let (count, version_max) = (data.len(), self.forwarded_version_max());
+        data.retain(|data| {
+            decode_proposal(data).is_ok_and(|it| it.command.min_version() <= version_max)
+        });
+        if data.len() < count {
+            self.counters.frames_refused += 1;
+            self.tell_dropped_proposal(message.from);
+        }
+        !data.is_empty()
+    }
+
+    /// At most once per election timeout.
+    fn tell_dropped_proposal(&mut self, from: NodeId) {
+        if self.now_ms >= self.tell_dropped_at_ms {
+            self.tell_dropped_at_ms = self.now_ms + self.config.election_ms();
+            self.out.push(Effect::Tell(Told::News(News::ProposalDropped { from })));
+        }
     }
 
     /// What is refused before it costs anything; a lease gets its id and its shortest time.
@@ -234,7 +266,14 @@ impl Core {
         kind: RequestKind,
     ) -> u64 {
         let id = RequestId { origin: self.config.origin, seq: self.next_seq };
-        let data = encode_proposal(&Proposal { id, caller, command: command.into() });
+        let command = command.into();
+        let sets_version =
+            matches!(command, AnyCommand::Root(RootCommand::SetClusterVersion { .. }));
+        assert!(
+            sets_version || command.min_version() <= self.root.version,
+            "the cluster version does not allow {command:?}"
+        );
+        let data = encode_proposal(&Proposal { id, caller, command });
         let seq = self.begin(None, group, kind, Some(data));
         self.dispatch(seq);
         seq
@@ -412,6 +451,7 @@ impl Core {
             self.remove(seq);
             return;
         }
+        self.upgrade.cancel(token);
         for group in self.host.awake() {
             let group = self.group_mut(group);
             group.transfers.retain(|(waiting, ..)| *waiting != token);

@@ -88,8 +88,8 @@ impl Core {
     }
 
     pub(super) fn send_pulse(&mut self, pulse: &Pulse) {
-        for &to in self.root.members.keys().filter(|id| **id != self.config.node) {
-            self.outbox.other(to, NodeMessage::Pulse(pulse.clone()));
+        for to in self.other_members() {
+            self.send(to, NodeMessage::Pulse(pulse.clone()));
         }
     }
 

@@ -16,6 +16,7 @@ use crate::io::{Io, Mono, TaskKind, biased_select};
 use crate::multiraft::root::RootState;
 use crate::multiraft::wire::NodeMessage;
 use crate::transport::allowance::Allowance;
+use crate::transport::book::Release;
 use crate::transport::{
     LocalIdentity, PeerBook, PeerEvent, PeerFrame, Peers, Refusal, RefusedBy, StartError, roster,
 };
@@ -110,6 +111,7 @@ impl Streams {
         for removed in &root.removed {
             book.remove(*removed);
         }
+        book.set_cluster_version(root.version);
         book.set_roster(root.members.values());
     }
 
@@ -197,6 +199,11 @@ impl Streams {
         }
     }
 
+    /// The release of a peer, as of the last time that it answered.
+    pub fn release(&self, peer: NodeId) -> Option<Release> {
+        lock(&self.book).release(peer).cloned()
+    }
+
     pub fn peers(&self) -> Option<&Peers> {
         self.peers.get()
     }
@@ -240,6 +247,9 @@ impl Streams {
             PeerEvent::Up { peer } => {
                 tracing::info!("remote-peer-id" = %peer, "peer became active");
                 lock(&self.book).accepted_by(peer);
+                if let Some(release) = self.release(peer) {
+                    shared.core.send(Action::PeerSupports { peer, version: release.supported });
+                }
                 shared.core.send(Action::PeerUp { peer });
             }
             PeerEvent::Down { peer } => {

@@ -129,6 +129,16 @@ impl Teller {
                 keyspace = self.keyspace(*group),
                 "alarm disarmed"
             ),
+            News::ClusterVersion(version) => tracing::info!(
+                "cluster-id" = %self.cluster,
+                "local-member-id" = %self.node,
+                "cluster-version" = version.0,
+                "raised the cluster version; no member can be rolled back to an earlier release"
+            ),
+            News::ProposalDropped { from } => tracing::warn!(
+                "remote-peer-id" = %from,
+                "dropped a forwarded proposal that cannot be decoded or needs a newer cluster version"
+            ),
             News::MemberAdded(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,

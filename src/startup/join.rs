@@ -12,6 +12,7 @@ use crate::io::Io;
 use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::transport::roster::{self, Roster};
 use crate::types::url::Url;
+use crate::types::version::QUORATE_VERSION;
 use crate::types::{ClusterId, Member, NodeId};
 use std::time::Duration;
 
@@ -96,9 +97,11 @@ fn assign(
 ) -> Result<NodeId, String> {
     if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
         return Err(format!(
-            "incompatible with current running cluster: its members speak peer protocol {} \
-             (version {}), this one {PROTOCOL_VERSION}: install the cluster's version",
-            roster.protocol_version, roster.server_version
+            "incompatible with current running cluster: the cluster version is {} (release {}), \
+             and this release ({QUORATE_VERSION}) supports versions {PROTOCOL_VERSION_MIN} to \
+             {PROTOCOL_VERSION}: install the release that the cluster runs",
+            roster.protocol_version,
+            roster.server_version.escape_debug()
         ));
     }
     let is = |row: &Member, entry: &InitialMember| names.same(&urls_of(row), &entry.peer_urls);
@@ -247,7 +250,7 @@ mod tests {
             (wrong, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.2:2"]),
             (moved, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.3:9"]),
             (ALL, &taken, ["already been bootstrapped", "member 3", "add it again"]),
-            (ALL, &newer, ["incompatible with current running cluster", "protocol", "install"]),
+            (ALL, &newer, ["incompatible with current running cluster", "version is 3", "1 to 2"]),
             (ALL, &learners, ["too many learner members", "--max-learners", "it has 2"]),
         ] {
             let error = assigned(cluster, roster).expect_err(parts[1]);

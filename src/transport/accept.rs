@@ -3,9 +3,7 @@
 use super::allowance;
 use super::dial::{HANDSHAKE_TIMEOUT, Stream, pong, silence_max};
 use super::frame::{Greeting, PeerFrame, decode_peer_frame};
-use super::handshake::{
-    Hello, HelloReply, PROTOCOL_VERSION, Refusal, Side, StreamKind, Verdict, judge, judge_form,
-};
+use super::handshake::{Hello, HelloReply, Refusal, Side, StreamKind, Verdict, judge, judge_form};
 use super::peers::{Context, Inner, PeerEvent, RefusedBy};
 use super::roster::Roster;
 use super::tunnel;
@@ -203,8 +201,9 @@ async fn greet(
 
 /// Tells a stranger who is in the cluster.
 async fn answer(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), StreamError> {
+    let protocol_version = ctx.book().cluster_version().0;
     let roster = Roster {
-        protocol_version: PROTOCOL_VERSION,
+        protocol_version,
         server_version: ctx.local.server_version.clone(),
         cluster: ctx.local.cluster,
         members: ctx.book().roster().to_vec(),

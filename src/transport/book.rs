@@ -4,7 +4,8 @@
 //! Promises: it knows whom the membership names, and nobody else; what a stranger says leaves
 //! nothing here. It does not judge (`handshake` does), nor does it know addresses.
 
-use super::handshake::Mark;
+use super::handshake::{Hello, Mark};
+use crate::types::version::{ClusterVersion, QUORATE_VERSION};
 use crate::types::{Incarnation, Member, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +18,26 @@ struct Known {
     pinned: Option<Mark>,
 }
 
+/// The build that a peer runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Release {
+    /// For example `0.2.0`.
+    pub name: String,
+    /// The newest cluster version that it supports.
+    pub supported: ClusterVersion,
+}
+
+impl Release {
+    /// This build.
+    pub fn own() -> Release {
+        Release { name: QUORATE_VERSION.to_string(), supported: ClusterVersion::LATEST }
+    }
+}
+
+/// Far more than a version number needs. The name ends up in metrics and on terminals.
+const RELEASE_NAME_MAX: usize = 32;
+
 /// See the module's documentation. The node keeps it up to date as membership is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerBook {
@@ -27,6 +48,9 @@ pub struct PeerBook {
     roster: Vec<Member>,
     /// Who refuses this member for what it is, and has not taken it since.
     refused_by: BTreeSet<NodeId>,
+    cluster_version: ClusterVersion,
+    /// As of the last time that each member answered at its own address.
+    releases: BTreeMap<NodeId, Release>,
 }
 
 impl PeerBook {
@@ -50,6 +74,7 @@ impl PeerBook {
     pub fn remove(&mut self, id: NodeId) {
         self.known.remove(&id);
         self.refused_by.remove(&id);
+        self.releases.remove(&id);
         self.removed.insert(id);
     }
 
@@ -58,6 +83,26 @@ impl PeerBook {
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.known.retain(|id, _| is_member(*id));
         self.refused_by.retain(|id| is_member(*id));
+        self.releases.retain(|id, _| is_member(*id));
+    }
+
+    /// Peers whose release does not support it are refused.
+    pub fn set_cluster_version(&mut self, version: ClusterVersion) {
+        self.cluster_version = version;
+    }
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.cluster_version
+    }
+
+    /// Remembers the release of a member that has answered at its own address.
+    pub fn note_release(&mut self, hello: &Hello) {
+        let is_of_name = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-');
+        let name = hello.server_version.chars().take_while(is_of_name).take(RELEASE_NAME_MAX);
+        let supported = ClusterVersion(hello.protocol_version);
+        self.releases.insert(hello.from, Release { name: name.collect(), supported });
+    }
+    pub fn release(&self, id: NodeId) -> Option<&Release> {
+        self.releases.get(&id)
     }
 
     /// Whether an id that is neither a member nor removed may talk without a proof. For a member

@@ -227,6 +227,10 @@ async fn greet(
         return Err(DialError::Stream(StreamError::Ended("greeted with another hello")));
     };
     let verdict = judge_reply(&ctx.local, &ctx.book(), peer.id, nonce, &reply);
+    let is_too_old = matches!(verdict, Verdict::Refuse(Refusal::Version { .. }));
+    if verdict == Verdict::Accept || is_too_old && reply.hello.from == peer.id {
+        ctx.book().note_release(&reply.hello);
+    }
     if verdict == Verdict::Accept {
         // Whatever it thinks of us: here it is at home.
         ctx.book().pin(peer.id, reply.hello.directory);

@@ -34,13 +34,14 @@
 use super::book::PeerBook;
 use crate::codec::varint::{put_bytes, put_strings, put_varint};
 use crate::codec::{DecodeError, Reader};
+use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, Incarnation, NodeId};
 use bytes::{BufMut, BytesMut};
 use sha1::{Digest, Sha1};
 use std::fmt;
 
-/// What this build speaks.
-pub const PROTOCOL_VERSION: u32 = 1;
+/// The newest cluster version that this build supports.
+pub const PROTOCOL_VERSION: u32 = ClusterVersion::LATEST.0;
 /// The oldest version that this build still understands.
 pub const PROTOCOL_VERSION_MIN: u32 = 1;
 
@@ -214,7 +215,11 @@ pub enum Verdict {
 pub enum Refusal {
     #[error("cluster ID mismatch: local {local}, remote {remote}")]
     ClusterIdMismatch { local: ClusterId, remote: ClusterId },
-    #[error("incompatible peer protocol: local {local}, remote {remote}")]
+    /// The cluster version is `local`, and the other side supports only `remote`.
+    #[error(
+        "incompatible peer protocol: the cluster version is {local}, and the member's release \
+         supports only version {remote}: upgrade that member"
+    )]
     Version { local: u32, remote: u32 },
     /// The stream was meant for another member.
     #[error("the stream is for member {wanted}, this is member {local}")]
@@ -254,7 +259,7 @@ pub fn judge_form(local: &LocalIdentity, hello: &Hello) -> Verdict {
     Verdict::Refuse(if hello.cluster != local.cluster {
         Refusal::ClusterIdMismatch { local: local.cluster, remote: hello.cluster }
     } else if hello.protocol_version < PROTOCOL_VERSION_MIN {
-        Refusal::Version { local: PROTOCOL_VERSION, remote: hello.protocol_version }
+        Refusal::Version { local: PROTOCOL_VERSION_MIN, remote: hello.protocol_version }
     } else if hello.to != local.node {
         Refusal::WrongMember { wanted: hello.to, local: local.node }
     } else if hello.from == local.node || hello.from.is_none() {
@@ -283,6 +288,8 @@ fn judge_side(
     let shows = |secret, known, said| proof(secret, known, side, hello, nonce) == said;
     Verdict::Refuse(if book.is_removed(id) {
         Refusal::RemovedMember { id }
+    } else if hello.protocol_version < book.cluster_version().0 {
+        Refusal::Version { local: book.cluster_version().0, remote: hello.protocol_version }
     } else if !book.is_known(id) {
         if book.admits_unknown() || shows(local.incarnation, Known::Yours, hello.proofs.yours) {
             return Verdict::Accept;
@@ -494,7 +501,7 @@ mod tests {
         );
         assert_eq!(
             refused(Hello { protocol_version: 0, ..hello() }),
-            Refusal::Version { local: PROTOCOL_VERSION, remote: 0 }
+            Refusal::Version { local: PROTOCOL_VERSION_MIN, remote: 0 }
         );
         assert_eq!(
             refused(Hello { to: NodeId(3), ..hello() }),
@@ -507,6 +514,16 @@ mod tests {
         // A newer peer decides for itself whether it can talk to an older one.
         let newer = Hello { protocol_version: PROTOCOL_VERSION + 1, ..hello() };
         assert_eq!(judged(&known, &newer), Verdict::Accept);
+    }
+
+    #[test]
+    fn a_release_older_than_the_cluster_version_is_refused_with_both_versions() {
+        let mut book = book(PEER, Some(DIR));
+        let old = Hello { protocol_version: 1, ..hello() };
+        assert_eq!(judged(&book, &old), Verdict::Accept);
+        book.set_cluster_version(ClusterVersion::V2);
+        assert_eq!(judged(&book, &old), Verdict::Refuse(Refusal::Version { local: 2, remote: 1 }));
+        assert_eq!(judged(&book, &hello()), Verdict::Accept);
     }
 
     #[test]

@@ -25,6 +25,7 @@ use bytes::{BufMut, BytesMut};
 /// What one member says of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
+    /// The cluster version, which a joining member must support.
     pub protocol_version: u32,
     pub server_version: String,
     pub cluster: ClusterId,

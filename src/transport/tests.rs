@@ -396,7 +396,7 @@ async fn who_is_about_to_join_is_told_who_is_in_the_cluster() {
     };
     b.book.lock().unwrap().set_roster(&[row(A, Some(Incarnation(5))), row(B, None)]);
     let roster = roster::ask(&b.io, &b.addr()).await.unwrap();
-    assert_eq!(roster.protocol_version, handshake::PROTOCOL_VERSION);
+    assert_eq!(roster.protocol_version, handshake::PROTOCOL_VERSION_MIN);
     assert_eq!(roster.server_version, "3.6.0");
     assert_eq!(roster.members, [row(A, None), row(B, None)], "no incarnation is given away");
 

@@ -10,6 +10,7 @@ use super::keyspace::Phase;
 use super::keyspace::{Limit, LoadId};
 use super::load::Piece;
 use super::range::KeyRange;
+use super::version::ClusterVersion;
 use bytes::Bytes;
 
 /// A command and who waits for its outcome, as encoded into a log entry (`codec::command`).
@@ -152,6 +153,47 @@ pub enum RootCommand {
     SetDowngrade {
         target: String,
     },
+    /// Raises the cluster version, unless the cluster has a member that is not among `members`.
+    SetClusterVersion {
+        version: ClusterVersion,
+        /// The members that have prepared for it.
+        members: Vec<NodeId>,
+    },
+}
+
+impl AnyCommand {
+    /// The cluster version from which on this command may be proposed. The matches have no wildcard, so that a new
+    /// command has to choose.
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            AnyCommand::Keyspace(
+                Command::Put(_)
+                | Command::DeleteRange(_)
+                | Command::Txn(_)
+                | Command::Compact(_)
+                | Command::LeaseGrant { .. }
+                | Command::LeaseRevoke { .. }
+                | Command::LeaseCheckpoint { .. }
+                | Command::Alarm(_)
+                | Command::Load(_)
+                | Command::Auth(_),
+            )
+            | AnyCommand::Root(
+                RootCommand::PublishMember { .. }
+                | RootCommand::CreateKeyspace { .. }
+                | RootCommand::CreateToLoad { .. }
+                | RootCommand::KeyspaceLoaded { .. }
+                | RootCommand::LimitKeyspace { .. }
+                | RootCommand::ChangeKeyspace { .. }
+                | RootCommand::DestroyKeyspace { .. }
+                | RootCommand::Place(_)
+                | RootCommand::SetDowngrade { .. },
+            ) => ClusterVersion::V1,
+            AnyCommand::Root(RootCommand::SetClusterVersion { version, .. }) => {
+                ClusterVersion::V2.max(*version)
+            }
+        }
+    }
 }
 
 impl RootCommand {
@@ -166,6 +208,7 @@ impl RootCommand {
             RootCommand::DestroyKeyspace { .. } => "DestroyKeyspace",
             RootCommand::Place(_) => "PlaceKeyspace",
             RootCommand::SetDowngrade { .. } => "DowngradeInfoSet",
+            RootCommand::SetClusterVersion { .. } => "ClusterVersionSet",
         }
     }
 }

@@ -5,6 +5,8 @@
 //! fault: it stops the member and never becomes an answer to a client. The third kind, a broken
 //! invariant, is an assertion.
 
+use super::ids::{GroupId, LogIndex};
+use super::version::ClusterVersion;
 use std::path::PathBuf;
 
 /// Why a request was refused. Each variant is one row of etcd's error table.
@@ -98,6 +100,11 @@ pub enum ApiError {
     DeleteTooLarge {
         keys_max: u32,
     },
+    /// `held_back_by` names the members that cannot move to `needed` now. If it is empty, all can.
+    ClusterVersionTooLow {
+        needed: ClusterVersion,
+        held_back_by: String,
+    },
 }
 
 /// A fault of the disk or of a file's contents. The member that meets one stops.
@@ -118,6 +125,12 @@ pub enum StorageError {
     /// An earlier error has made this handle unusable: nothing is retried after a failed sync.
     #[error("{path} failed earlier and is not used any more")]
     Poisoned { path: PathBuf },
+    /// A committed entry that this build cannot apply. Skipping it would make the member diverge.
+    #[error(
+        "cannot apply committed log entry {index} of group {group}: {cause}; it was probably \
+         written by a newer release: start this member with the release that the others run"
+    )]
+    UnknownEntry { group: GroupId, index: LogIndex, cause: String },
 }
 
 impl StorageError {

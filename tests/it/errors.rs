@@ -41,6 +41,13 @@ const ELSEWHERE: &[(ApiError, &str)] = &[
     (ApiError::KeyspaceElsewhere, "tests/it/placement.rs"),
     (ApiError::KeyspaceEverywhere, "tests/it/placement.rs"),
     (ApiError::DeleteTooLarge { keys_max: 0 }, "tests/it/space/full_disk.rs"),
+    (
+        ApiError::ClusterVersionTooLow {
+            needed: quorate::types::version::ClusterVersion::V2,
+            held_back_by: String::new(),
+        },
+        "tests/it/upgrade.rs",
+    ),
     (ApiError::BadCopies, "tests/it/placement.rs"),
     (ApiError::AuthOldRevision, "tests/it/auth.rs: a signed token after a change of users"),
 ];

@@ -18,12 +18,14 @@ const FREE_BYTES_MIN: u64 = 512 << 20;
 
 /// Whether the error is the spool's, and so says nothing about the store.
 pub fn is_spool_error(error: &StorageError) -> bool {
-    let (StorageError::Io { path, .. }
-    | StorageError::Corrupt { path, .. }
-    | StorageError::Mismatch { path, .. }
-    | StorageError::Locked { path }
-    | StorageError::Poisoned { path }) = error;
-    path.ends_with(FILE_NAME)
+    match error {
+        StorageError::Io { path, .. }
+        | StorageError::Corrupt { path, .. }
+        | StorageError::Mismatch { path, .. }
+        | StorageError::Locked { path }
+        | StorageError::Poisoned { path } => path.ends_with(FILE_NAME),
+        StorageError::UnknownEntry { .. } => false,
+    }
 }
 
 /// See the module's documentation. Its methods block, and belong in the queue of long reads; that they

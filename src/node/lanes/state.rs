@@ -17,6 +17,7 @@ use crate::multiraft::turn::ApplyJob;
 use crate::node::action::Action;
 use crate::node::deletions::Counting;
 use crate::node::effect::{Effect, Told, answer};
+use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, NodeId, StorageError};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -44,6 +45,8 @@ pub enum StateJob {
     /// Count what a deletion needs, and hand it back to the core.
     Count(Box<Counting>),
     SpacePolicy(SpacePolicy),
+    /// Raise the store format, and tell the core when that is durable.
+    PrepareVersion(ClusterVersion),
     /// Write everything into the store, then end.
     Stop,
     /// The store has failed: nobody saves anything any more.
@@ -134,6 +137,7 @@ pub struct StateLane {
     /// No checkpoint is attempted before this time.
     retry_ms: u64,
     told_space: StoreSpace,
+    told_version: ClusterVersion,
     defragment_began_ms: Option<u64>,
     /// When something was last done.
     busy_ms: u64,
@@ -147,6 +151,7 @@ pub struct StateLane {
 impl StateLane {
     pub fn new(applier: Applier) -> StateLane {
         StateLane {
+            told_version: applier.prepared_version(),
             applier,
             bounds: StateBounds::default(),
             changes: VecDeque::new(),
@@ -416,6 +421,10 @@ impl StateLane {
                 }
                 self.tell_pressure(effects);
                 effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
+                let version = self.applier.prepared_version();
+                if std::mem::replace(&mut self.told_version, version) != version {
+                    effects.push(Effect::Core(Action::VersionPrepared { version }));
+                }
             }
             StateJob::Defragment => {
                 self.retry_ms = 0;
@@ -435,6 +444,7 @@ impl StateLane {
                 self.applier.set_space_policy(policy);
                 self.applier.refill_reserve_file()?;
             }
+            StateJob::PrepareVersion(version) => self.applier.prepare_version(version),
             StateJob::Stop => {
                 self.retry_ms = 0;
                 self.is_stopping = true;

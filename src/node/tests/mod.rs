@@ -11,3 +11,4 @@ mod shell;
 mod space;
 mod stories;
 mod trust;
+mod upgrade;
