@@ -109,6 +109,7 @@ faults! {
     MoveUrl "move-url": "a member gets other peer URLs",
     RemovedReturns "removed-returns": "a removed member is started again: it is refused, and stops",
     RollingRestart "rolling-restart": "every member is stopped in order, one after the other, and started again",
+    Upgrade "upgrade": "the cluster begins on the previous release; members are upgraded and rolled back, and the upgrade is finalized",
     GroupCreate "group-create": "a keyspace begins while clients use the others",
     GroupDestroy "group-destroy": "a keyspace ends while clients use it, or while its state is being fetched",
     GroupHistory "group-history": "a keyspace is told to keep more or less history than the others",
@@ -185,6 +186,7 @@ impl Fault {
                 | Fault::CoreOnly
                 | Fault::StandAlone
                 | Fault::Inherited
+                | Fault::Upgrade
         ) && !self.is_of_servers()
     }
 }

@@ -80,7 +80,9 @@ impl World {
             }
         }
         self.rot_while_off();
+        self.upgrade_all();
         self.read_everything()?;
+        self.finalize_upgrade()?;
         self.moves_end()?;
         self.settle()?;
         self.compare_with_model()?;

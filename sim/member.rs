@@ -19,6 +19,7 @@ use quorate::multiraft::{Applier, TrimPolicy};
 use quorate::mvcc::{Keyspace, KeyspaceView, ReadError};
 use quorate::node::rest::Rests;
 use quorate::node::tokens::Tokens;
+use quorate::node::upgrade::UpgradeConfig;
 use quorate::node::{
     Action, BootConfig, BootError, CoreConfig, Effect, Engine, Events, Founding, WatchRoom, boot,
 };
@@ -30,6 +31,7 @@ use quorate::transport::{
 use quorate::types::auth::TokenChange;
 use quorate::types::command::{AlarmKind, RangeRequest};
 use quorate::types::reply::RangeReply;
+use quorate::types::version::ClusterVersion;
 use quorate::types::{
     ApiError, ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError,
     Term,
@@ -52,6 +54,8 @@ pub struct Birth {
     /// Where its process listens.
     pub peer_urls: Vec<String>,
     pub origin: Origin,
+    /// The release and flags of its next start.
+    pub binary: UpgradeConfig,
 }
 
 /// How a data directory comes into being.
@@ -129,6 +133,8 @@ pub struct Live {
     /// The tokens it remembers of each group, as of the index that was published last.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
     token_ttl_ms: u64,
+    /// It began, or went on, to raise its store format without being asked.
+    pub has_prepared_at_boot: bool,
 }
 
 /// What a power failure right after the start would leave.
@@ -155,6 +161,7 @@ impl Live {
         core.healthy_ms = 5 * core.tick_ms;
         core.lost_ms = core.election_ms() * (1 + plan.seed % 4);
         core.learners_max = 2;
+        core.upgrade = birth.binary;
         // In a third of the seeds the rest of leases is told often.
         let mut draw = quorate::types::prng::Prng::stream(plan.seed, "lease-checkpoints");
         core.lease_checkpoint_ms = draw.next_u64().is_multiple_of(3).then_some(10 * core.tick_ms);
@@ -185,6 +192,7 @@ impl Live {
             peer_urls: birth.peer_urls.clone(),
         };
         let mut live = Live {
+            has_prepared_at_boot: member.state.applier.store().is_raising_format(),
             member,
             identity,
             book: PeerBook::new(),
@@ -207,6 +215,11 @@ impl Live {
         let root = live.root();
         live.follow_root(&root);
         Ok((live, found))
+    }
+
+    /// The newest cluster version that its release supports.
+    pub fn supported(&self) -> ClusterVersion {
+        self.member.core.config().upgrade.supported
     }
 
     pub fn applier(&self) -> &Applier {
@@ -272,6 +285,7 @@ impl Live {
 
     /// Whom to talk to follows from the membership.
     pub fn follow_root(&mut self, root: &RootState) {
+        self.book.set_cluster_version(root.version);
         for (id, member) in &root.members {
             self.book.add(*id, member.incarnation);
         }
@@ -584,6 +598,7 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
 /// What `from` says to `to`: its second hello, about the number that `to` has drawn.
 fn greets(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
     let hello = from.identity.hello(to.identity.node, StreamKind::Messages, nonce);
+    let hello = Hello { protocol_version: from.supported().0, ..hello };
     let hello = from.identity.proven(&from.book, Side::Dialer, drawn, hello);
     carried(&hello).expect("a hello arrives as it was sent")
 }

@@ -182,6 +182,11 @@ rules! {
     "not-converged": "in the calm all members apply all that is committed",
     "stranger-stays": "who does not introduce himself as a peer is sent away in time",
     "stop-hangs" by "a server that does not stop": "a server that is asked to stop does",
+    // Releases.
+    "version-gate": "a member on the previous release meets no command, message, state or checkpoint that it would get wrong",
+    "version-unprepared": "the cluster version rises only when no member's directory can be opened by the previous release",
+    "rollback-lost": "without the operator's command no member prepares early, and one that holds the version never does",
+    "not-finalized": "when all members run the new release and are connected, finalizing succeeds",
     // Everything else that must not happen.
     "bad-message": "no member finds a peer's message to be one that no peer sends",
     "strange-address": "messages are from who sends them and to who is a member",

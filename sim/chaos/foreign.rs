@@ -42,6 +42,7 @@ impl World {
         let mut draws = Prng::stream(self.processes, "foreign");
         let own = &self.slots[m].birth;
         let birth = Birth {
+            binary: Default::default(),
             cluster: match is_spoilt("foreign-heard") || is_spoilt("other-cluster-dir") {
                 true => own.cluster,
                 false => FOREIGN_CLUSTER,

@@ -132,7 +132,9 @@ impl World {
                     );
                 }
                 self.net.connect(from, to, processes);
-                for (m, peer) in [(from, b), (to, a)] {
+                for (m, other, peer) in [(from, to, b), (to, from, a)] {
+                    let version = self.live(other).supported();
+                    self.tell_after(1, m, Action::PeerSupports { peer, version });
                     self.tell_after(1, m, Action::PeerUp { peer });
                 }
                 Ok(true)
@@ -143,6 +145,12 @@ impl World {
                 if unknown(&here) || unknown(&there) {
                     // One has not applied yet that the other belongs here, and cannot be shown.
                     return Ok(false);
+                }
+                for (m, why) in [(from, &there), (to, &here)] {
+                    if let Some(Refusal::Version { .. }) = why {
+                        self.after(1, Event::Upgrade { refused: Some(m) });
+                        return Ok(false);
+                    }
                 }
                 // Who has been removed is told so, and by whom. It ends by itself once most of those it knows
                 // say so. Where they are gone it only warns, and in the calm an operator reads that.

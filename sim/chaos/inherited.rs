@@ -125,7 +125,8 @@ fn live_before(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String
     let groups: Vec<GroupId> = (1..=plan.groups).map(GroupId).collect();
     let (node, peer_urls) = (NodeId(0x99), vec!["http://before:2380".to_owned()]);
     let origin = Origin::New { members: vec![(node, peer_urls.clone())] };
-    let birth = Birth { cluster: ClusterId(0xbef0), node, peer_urls, origin };
+    let birth =
+        Birth { cluster: ClusterId(0xbef0), node, peer_urls, origin, binary: Default::default() };
     let mut lab = Lab::new(&plan);
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);

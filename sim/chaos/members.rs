@@ -154,6 +154,7 @@ impl World {
             "membership-equality",
             "after {index} {node} has {root:?}, {who} has {old:?}"
         );
+        self.check_version(m, root)?;
         if index <= self.chaos.roster.index {
             return Ok(());
         }
@@ -197,6 +198,7 @@ impl World {
                 node: *id,
                 peer_urls: member.peer_urls.clone(),
                 origin: Origin::Join,
+                binary: super::first_binary(&self.plan, m),
             };
             self.slots.push(Slot::new(&self.plan, m, birth));
             if self.chaos.is_on && self.service.phase.is_none() {

@@ -19,9 +19,11 @@ mod remedy;
 mod restored;
 mod streams;
 mod time;
+mod upgrade;
 
 pub use foreign::Foreign;
 pub use members::Roster;
+pub use upgrade::first_binary;
 
 use crate::faults::{Act, Fault, Nemesis};
 use crate::history::CallId;
@@ -49,6 +51,7 @@ pub enum Phase {
 pub struct Chaos {
     pub nemesis: Nemesis,
     pub roster: Roster,
+    upgrades: upgrade::Upgrades,
     /// The details of the newest act, and of what follows from it.
     pub details: Prng,
     pub is_on: bool,
@@ -75,6 +78,7 @@ impl Chaos {
         Chaos {
             nemesis: Nemesis::new(plan),
             roster: Roster::new(plan),
+            upgrades: upgrade::Upgrades::new(plan),
             details: plan.stream("crashes"),
             is_on: false,
             ends_us: u64::MAX,

@@ -79,6 +79,7 @@ impl World {
             let disk = MemDisk::new(draws.next_u64());
             let incarnation = Incarnation(draws.next_u64() | 1);
             let birth = Birth {
+                binary: Default::default(),
                 cluster,
                 node: *node,
                 peer_urls: peer_urls.clone(),

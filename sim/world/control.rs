@@ -5,10 +5,10 @@
 //! (a refusal, a restored cluster, bytes on their way), the place that makes it asks
 //! `rules::is_spoilt`, and changes what was seen, never what is concluded from it.
 
-use super::World;
+use super::{Slot, World};
 use crate::faults::{Act, Fault};
 use crate::history::{Answer, Call};
-use crate::member::STORE;
+use crate::member::{Live, STORE};
 use crate::plan::{MS, OpKind, Plan, SECOND};
 use crate::rules;
 use crate::rules::control::control;
@@ -21,6 +21,7 @@ use quorate::node::lanes::state::StateJob;
 use quorate::node::{self, Action, Effect, StopReason, Token};
 use quorate::types::command::{AlarmAction, AlarmKind, AlarmRequest};
 use quorate::types::reply::RootReply;
+use quorate::types::version::ClusterVersion;
 use quorate::types::{
     Command, ConfChange, ConfChangeKind, Entry, GroupId, LeaseId, LogIndex, Message, MessageBody,
     NodeId, StorageError, Term,
@@ -125,9 +126,41 @@ pub fn self_check() {
         restores();
         room();
         service();
+        releases();
     });
     let failed = FAILED.take();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
+}
+
+fn releases() {
+    by_hand("version-gate", |world, spoilt| {
+        if spoilt {
+            // It gets past the refusal of its directory.
+            let Slot { birth, incarnation, disk, .. } = &mut world.slots[0];
+            birth.binary.supported = ClusterVersion::V1;
+            let (live, _) = Live::boot(&world.plan, birth, *incarnation, &disk.fork(), 99).unwrap();
+            world.slots[0].live = Some(live);
+        }
+        let root = world.live(0).root();
+        world.check_version(0, &root)
+    });
+    collected("version-unprepared", |spoilt| {
+        let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, spoilt));
+        let mut root = (*world.live(0).root()).clone();
+        root.version = ClusterVersion::V1;
+        world.chaos.roster.root = root.clone().into();
+        root.version = ClusterVersion::LATEST;
+        // It stands for a member whose own release is not in question.
+        world.slots[0].live = None;
+        world.check_version(0, &root)
+    });
+    collected("rollback-lost", |spoilt| {
+        let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, true));
+        let binary = &mut world.slots[0].birth.binary;
+        (binary.hold, binary.finalize_after_ms) = (spoilt, 0);
+        world.check_prepared(0)
+    });
+    seen("not-finalized", World::finalize_upgrade);
 }
 
 fn starts() {

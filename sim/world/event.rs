@@ -103,6 +103,10 @@ pub enum Event {
     Restart {
         m: usize,
     },
+    /// The next step of the operator who changes releases. `refused`: a member was refused as too old.
+    Upgrade {
+        refused: Option<usize>,
+    },
     EndOfPhase,
     Watching(Watching),
 }
@@ -135,6 +139,7 @@ impl Event {
             Event::Act { .. } => (13, None),
             Event::Wake { .. } => (14, None),
             Event::Watching(_) => (15, None),
+            Event::Upgrade { .. } => (33, None),
         }
     }
 

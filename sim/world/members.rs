@@ -49,6 +49,7 @@ impl World {
 
     /// Starts the member's process on whatever its disk holds.
     pub fn boot(&mut self, m: usize) -> Checked {
+        self.check_binary(m)?;
         self.processes += 1;
         let process = self.processes;
         let slot = &mut self.slots[m];
@@ -279,6 +280,7 @@ impl World {
                 "defragments-twice",
                 "member {m} is asked to while it is at it"
             ),
+            Effect::Core(Action::VersionPrepared { .. }) => self.check_prepared(m)?,
             Effect::Core(Action::SnapshotFailed { .. }) => {
                 self.report.coverage.reached("pin-refused")
             }
@@ -392,6 +394,7 @@ impl World {
         if self.slots[m].wiped {
             return broken!("wiped-applies", format!("{node} was wiped and applies entries"));
         }
+        self.check_entries(m, job)?;
         // Of a group that is just being dropped nothing is known.
         let said = self.live(m).said(job.group);
         let term = said.map_or(Term(u64::MAX), |said| said.term);

@@ -187,6 +187,9 @@ impl World {
             );
         }
         self.report.trace.met(told, self.now_us, Fate::Arrived);
+        if !self.is_understood(to, what)? {
+            return Ok(());
+        }
         if let NodeMessage::Raft(messages) = &**what {
             self.questions_arrive(to, messages);
         }

@@ -264,6 +264,7 @@ impl World {
         let gap = self.chaos.nemesis.gap_us(&self.plan);
         self.plan_act(self.plan.election_us() * 3 + gap);
         self.chaos.is_on = true;
+        self.start_upgrades();
         let mut end_us = self.plan.chaos_us;
         while self.now_us < end_us {
             if self.run_to(end_us, |w| w.now_us >= w.chaos.ends_us)? {
@@ -395,6 +396,7 @@ impl World {
                 Ok(())
             }
             Event::Restart { m } => self.restart(m),
+            Event::Upgrade { refused } => self.upgrade_step(refused),
             Event::EndOfPhase => self.end_phase(),
             Event::Watching(step) => self.watching(step),
         }

@@ -132,6 +132,7 @@ impl Slot {
             node: founder(m),
             peer_urls: vec![first_url(m)],
             origin: Origin::New { members },
+            binary: crate::chaos::first_binary(plan, m),
         };
         Slot::new(plan, m, birth)
     }
