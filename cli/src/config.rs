@@ -74,6 +74,8 @@ pub struct Config {
     pub catchup_entries: u64,
     pub learners_max: usize,
     pub lost_ms: u64,
+    pub hold_cluster_version: bool,
+    pub finalize_upgrade_after_ms: u64,
     pub strict_reconfig: bool,
 
     /// Bytes; `None` is no quota.
@@ -252,6 +254,8 @@ impl Config {
             catchup_entries: flags.number("snapshot-catchup-entries", 0),
             learners_max: flags.number("max-learners", 1),
             lost_ms: flags.time_of_at_least("keyspace-lost-after", "1s"),
+            hold_cluster_version: flags.switch("hold-cluster-version"),
+            finalize_upgrade_after_ms: flags.time_of_at_least("finalize-upgrade-after", "1s"),
             strict_reconfig: flags.switch("strict-reconfig-check"),
             quota_bytes,
             cache_bytes: flags.number("cache-bytes", 1 << 20),

@@ -76,6 +76,8 @@ check perf --load=m
 check datascale --auto-compact
 top --interval=5s
 diagnose --report=report.gz
+upgrade status
+upgrade finalize
 du /registry/ --depth=1
 history config/app --full
 completion bash > quoratectl.bash";

@@ -297,6 +297,8 @@ pub fn startup_options(config: &Config) -> Options {
     core.pre_vote = config.pre_vote;
     core.request_bytes_max = config.request_bytes_max;
     core.lost_ms = config.lost_ms;
+    core.upgrade.hold = config.hold_cluster_version;
+    core.upgrade.finalize_after_ms = config.finalize_upgrade_after_ms;
     core.learners_max = config.learners_max;
     core.strict_reconfig = config.strict_reconfig;
     core.quota_bytes = config.quota_bytes.unwrap_or(0);

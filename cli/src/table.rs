@@ -199,6 +199,13 @@ const CLIENTS: &[Flag] = &[
     switch("socket-reuse-address", false, "Listen at a port whose connections still end"),
     flag("keyspace-domain", "DOMAIN", "", "Host names below it begin with a keyspace's name"),
     flag("keyspace-lost-after", "TIME", "5m", "When a silent member's copies are made anew"),
+    switch("hold-cluster-version", false, "Finalize an upgrade only by \"ctl upgrade finalize\""),
+    flag(
+        "finalize-upgrade-after",
+        "TIME",
+        "24h",
+        "Delay before an upgrade is finalized automatically",
+    ),
     flag("listen-keyspace-urls", "NAME=URL,...", "", "Where one keyspace's clients reach it"),
     switch("enable-grpc-gateway", true, "Serve JSON below /v3/"),
     switch("enable-console", true, "Serve a page for browsers at /console, which needs the JSON"),

@@ -600,3 +600,90 @@ crate::api::grpc::service! {
     follow(KeyspaceFollowRequest) -> crate ::api::proto::etcdserverpb::WatchResponse; }
     bidi_stream {}
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeStatusRequest {}
+impl ::prost::Name for UpgradeStatusRequest {
+    const NAME: &'static str = "UpgradeStatusRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.UpgradeStatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.UpgradeStatusRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeFinalizeRequest {}
+impl ::prost::Name for UpgradeFinalizeRequest {
+    const NAME: &'static str = "UpgradeFinalizeRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.UpgradeFinalizeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.UpgradeFinalizeRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpgradeStatusResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    #[prost(uint64, tag = "2")]
+    pub cluster_version: u64,
+    /// The newest version that the answering member supports.
+    #[prost(uint64, tag = "3")]
+    pub supported_version: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub members: ::prost::alloc::vec::Vec<UpgradeMember>,
+    /// The time until automatic finalization, if this member leads then. Absent if none is scheduled.
+    #[prost(uint64, optional, tag = "5")]
+    pub finalizes_in_seconds: ::core::option::Option<u64>,
+}
+impl ::prost::Name for UpgradeStatusResponse {
+    const NAME: &'static str = "UpgradeStatusResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.UpgradeStatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.UpgradeStatusResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeMember {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// For example "0.2.0", as of the last connection. Empty if there has been none since the answering member started.
+    #[prost(string, tag = "3")]
+    pub release: ::prost::alloc::string::String,
+    /// The newest cluster version that this release supports, or 0 if it is not known.
+    #[prost(uint64, tag = "4")]
+    pub supported_version: u64,
+    /// The version that the member's data directory requires, or 0 if it is not known. It is above the cluster version
+    /// while finalization is incomplete.
+    #[prost(uint64, tag = "5")]
+    pub required_version: u64,
+    #[prost(bool, tag = "6")]
+    pub connected: bool,
+    /// The member runs with --hold-cluster-version. Other members report this only until the upgrade is finalized.
+    #[prost(bool, tag = "7")]
+    pub hold: bool,
+}
+impl ::prost::Name for UpgradeMember {
+    const NAME: &'static str = "UpgradeMember";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.UpgradeMember".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.UpgradeMember".into()
+    }
+}
+crate::api::grpc::service! {
+    "quorate.Upgrade", upgrade_server::Upgrade, upgrade_client::UpgradeClient, unary {
+    "Status" status(UpgradeStatusRequest) -> UpgradeStatusResponse; "Finalize"
+    finalize(UpgradeFinalizeRequest) -> UpgradeStatusResponse; } server_stream {}
+    bidi_stream {}
+}

@@ -28,6 +28,7 @@ use super::rpcs::{self, Counters, RPCS, Rpc};
 use super::server::{Answer, OpenPort, Server, ServerOptions, Via, others_first};
 use super::tokens::AuthOptions;
 use super::traces::{Open, Tracer};
+use super::upgrade::UpgradeService;
 use super::users::AuthService;
 use super::watch::WatchService;
 use crate::io::{BoxFuture, Mono, biased_select};
@@ -134,6 +135,7 @@ struct Services {
     lock: LockService,
     election: ElectionService,
     keyspaces: KeyspacesService,
+    upgrade: UpgradeService,
 }
 
 impl Front {
@@ -170,6 +172,7 @@ impl Front {
             lock: LockService { node: node.clone() },
             election: ElectionService { node: node.clone() },
             keyspaces: KeyspacesService { node: node.clone(), naming, relay },
+            upgrade: UpgradeService { node: node.clone() },
             message_bytes_max: bytes,
             keyspace,
             known: Mutex::default(),
@@ -401,6 +404,7 @@ impl Services {
             "quorate.Keyspaces" => {
                 quorate::keyspaces_server::serve(&self.keyspaces, method, call).await
             }
+            "quorate.Upgrade" => quorate::upgrade_server::serve(&self.upgrade, method, call).await,
             other => unreachable!("{other} is listed in RPCS and has no service"),
         }
     }

@@ -96,6 +96,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     let root = node.root();
     if node.is_default() {
         placements(page, node);
+        super::upgrade::metrics(page, node);
         let name = "quorate_member_is_learner";
         page.family(name, Type::Gauge, "Whether a member, this one or a peer, has no vote.");
         for member in root.members.values() {

@@ -50,6 +50,7 @@ mod timing;
 pub mod tokens;
 pub mod traces;
 pub mod unfold;
+mod upgrade;
 pub mod users;
 pub mod watch;
 pub mod wire;

@@ -153,6 +153,8 @@ pub static RPCS: &[Rpc] = &[
     cluster(Access::AdminNow, "/quorate.Keyspaces/Sites"),
     cluster(Access::Admin, "/quorate.Keyspaces/Probe"),
     Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Follow") },
+    Rpc { on_learner: true, ..cluster(Access::Known, "/quorate.Upgrade/Status") },
+    cluster(Access::AdminNow, "/quorate.Upgrade/Finalize"),
 ];
 
 /// The watch stream, whose messages its service counts.
@@ -317,6 +319,7 @@ mod tests {
             include_str!("../../proto/rpc.proto"),
             include_str!("../../proto/health.proto"),
             include_str!("../../proto/keyspaces.proto"),
+            include_str!("../../proto/upgrade.proto"),
             include_str!("../../proto/v3lock.proto"),
             include_str!("../../proto/v3election.proto"),
         ] {

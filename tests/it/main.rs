@@ -44,6 +44,7 @@ mod startup;
 mod store_corpus;
 mod switch;
 mod tls;
+mod upgrade;
 mod wal_corpus;
 mod web;
 mod wire;

@@ -3,13 +3,16 @@
 use super::keyspaces::health::Unhealthy;
 use super::page::Answer as _;
 use super::survey::{SIGNING_IN, Survey, Told};
-use super::{Ctl, Done, Failure};
+use super::{Ctl, Done, Failure, upgrade};
 use crate::print::human_bytes;
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::api::proto::quorate::{KeyspaceState, KeyspaceStatusRequest};
+use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
+use quorate::api::proto::quorate::{
+    KeyspaceState, KeyspaceStatusRequest, UpgradeStatusRequest, UpgradeStatusResponse,
+};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -42,6 +45,12 @@ impl Diagnose {
             keyspaces = unhealthy_keyspaces(ctl, &survey).await;
         }
         found.extend(keyspaces.findings());
+        let versions = upgrade_status(ctl, &survey).await;
+        if versions.as_ref().is_some_and(upgrade::has_mixed_releases) {
+            let help =
+                "this is expected during an upgrade; finish it or roll back: docs/upgrade.md";
+            found.push(("members run different releases".to_string(), help.to_string()));
+        }
         let mut page = String::new();
         for (what, help) in &found {
             writeln!(page, "* {what}\n  {help}").expect("memory takes it");
@@ -51,6 +60,12 @@ impl Diagnose {
             (0, 1) => say!("1 member, all is well"),
             (0, _) => say!("{members} members, all is well"),
             _ => say!("{}", page.trim_end()),
+        }
+        if let Some(status) = &versions {
+            let line =
+                format!("Releases: {}. {}", upgrade::releases(status), upgrade::summary(status));
+            say!("{line}");
+            page += &line;
         }
         for told in survey.endpoints.iter().filter(|it| it.status.is_ok() && it.metrics.is_empty())
         {
@@ -75,6 +90,20 @@ impl Diagnose {
         }
         if found.is_empty() { Ok(()) } else { Err(Failure::silent(1)) }
     }
+}
+
+/// From a member that has the Upgrade service: etcd and release 0.1 do not.
+async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusResponse> {
+    let mut serving: Vec<&Told> = survey.endpoints.iter().filter(|it| it.status.is_ok()).collect();
+    serving.sort_by_key(|told| told.read.is_none());
+    for told in serving {
+        if let Ok(channel) = ctl.connection.channel_now(&told.endpoint).await
+            && let Ok(status) = UpgradeClient::new(channel).status(UpgradeStatusRequest {}).await
+        {
+            return Some(status.into_inner());
+        }
+    }
+    None
 }
 
 /// Asks the best-connected member: one that is cut off would report every keyspace as lost.

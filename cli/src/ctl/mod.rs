@@ -31,6 +31,7 @@ pub(super) mod snapshot;
 mod survey;
 mod top;
 mod txn;
+mod upgrade;
 mod watch;
 
 use super::utl::SnapshotFile;
@@ -153,6 +154,9 @@ enum Command {
     Top(top::Top),
     /// What is wrong with the cluster, and what helps
     Diagnose(diagnose::Diagnose),
+    /// Show or finalize an upgrade to a newer Quorate release
+    #[command(subcommand)]
+    Upgrade(upgrade::Upgrade),
     /// What takes the space, by the beginning of keys
     Du(du::Du),
     /// Everything that has happened to a key
@@ -387,6 +391,7 @@ impl Typed {
             Command::MakeMirror(mirror) => wait_for(Box::pin(mirror.run(ctl))),
             Command::Check(check) => wait_for(Box::pin(check.run(ctl))),
             Command::Top(top) => wait_for(Box::pin(top.run(ctl))),
+            Command::Upgrade(upgrade) => wait_for(Box::pin(upgrade.run(ctl))),
             Command::Diagnose(diagnose) => wait_for(Box::pin(diagnose.run(ctl))),
             Command::Du(du) => wait_for(Box::pin(du.run(ctl))),
             Command::History(history) => wait_for(Box::pin(history.run(ctl))),

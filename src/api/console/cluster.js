@@ -58,7 +58,7 @@ function Member({ member, newest, leader }) {
     <td data-name="store">${size(used)}${quota > 0 && html` of ${size(quota)} <meter value=${used} max=${quota} high=${quota * 0.8} optimum="0"></meter>`}</td>
     <td data-name="requests">${member.requests === null ? '' : `${count(Math.round(member.requests))}/s`}</td>
     <td data-name="sync">${member.syncMs === null ? '' : `${member.syncMs.toPrecision(2)} ms`}</td>
-    <td data-name="version">${status.version}</td>
+    <td data-name="release" title="etcd API ${status.version}">${member.release ?? 'unknown'}</td>
     <td>${!member.leads && !member.learner && leader && html`<${Act} quiet label="Let it lead" sure="Really let ${member.name} lead?"
       run=${() => askCluster('maintenance/transfer-leadership', { targetID: member.id }, leader.base)} />`}</td>
   </tr>`;
@@ -72,8 +72,8 @@ export function Cluster({ now, wrong }) {
   const leader = now.members.find((member) => member.leads);
   return html`
     ${problems}
-    <section class="card scrolls members"><h2>Members <small>of cluster ${hex(now.own.cluster_id)}, revision ${count(now.own.revision)}</small></h2>
-      <table><thead><tr><th>member</th><th>role</th><th>term</th><th>entries behind</th><th>store</th><th>requests</th><th>sync, 99 of 100</th><th>version</th><th></th></tr></thead>
+    <section class="card scrolls members"><h2>Members <small>of cluster ${hex(now.own.cluster_id)}, revision ${count(now.own.revision)}, cluster version ${now.clusterVersion}${now.members.some((m) => m.supports > now.clusterVersion) ? ' (upgrade not finalized)' : ''}</small></h2>
+      <table><thead><tr><th>member</th><th>role</th><th>term</th><th>entries behind</th><th>store</th><th>requests</th><th>sync, 99 of 100</th><th>release</th><th></th></tr></thead>
       <tbody>${now.members.map((member) => html`<${Member} key=${member.id} member=${member} leader=${leader} />`)}</tbody></table></section>
     <div class="plots">
       <${Plot} title="Requests a second" of=${(m) => m.requests} />

@@ -71,7 +71,10 @@ async function look(past) {
     (name === 'quorate_keyspace_alarms' && value > 0 ? [labels.split('"')[1]] : []));
   const at = Date.now() / 1000;
   const rows = members.map(async (member) => {
-    const row = { id: member.ID, name: member.name || 'not started', learner: member.isLearner, known: member };
+    const supports = own.lines.find(([name, labels]) =>
+      name === 'quorate_member_supported_cluster_version' && labels.includes(`Remote="${hex(member.ID)}"`));
+    const release = supports && /release="([^"]*)"/.exec(supports[1])[1];
+    const row = { release, supports: supports?.[2], id: member.ID, name: member.name || 'not started', learner: member.isLearner, known: member };
     const before = past?.members.find(({ id }) => id === row.id);
     try {
       const { status, lines, readMs } = await reach(member, own);
@@ -98,7 +101,7 @@ async function look(past) {
       return Object.assign(row, { answers: false, active, isRunning: error.isRunning, why: error.message });
     }
   });
-  const sample = { at, own: own.status.header, alarms, troubled, members: await Promise.all(rows) };
+  const sample = { at, own: own.status.header, alarms, troubled, clusterVersion: sum(own.lines, 'quorate_cluster_version'), members: await Promise.all(rows) };
   const newest = Math.max(...sample.members.map((m) => Number(m.status?.raftIndex ?? 0)));
   sample.members.forEach((m) => (m.lag = m.answers && newest - Number(m.status.raftAppliedIndex)));
   return sample;
@@ -154,7 +157,7 @@ export function findings({ members, alarms, troubled }) {
     if (m.syncMs > SYNC_MAX_MS) found.push([`${m.name}: one sync in a hundred takes about ${m.syncMs.toFixed(0)} ms`, 'give the member a disk of its own, an SSD']);
   }
   for (const name of troubled) found.push([`keyspace ${name} has an alarm`, `quorate ctl --keyspace=${name} alarm list`]);
-  const versions = new Set(members.flatMap((m) => m.status?.version ?? []));
-  if (versions.size > 1) found.push([`members run different versions: ${[...versions].join(', ')}`, 'fine while you upgrade; finish it soon']);
+  const versions = new Set(members.flatMap((m) => m.release ?? []));
+  if (versions.size > 1) found.push([`members run different releases: ${[...versions].join(', ')}`, 'this is expected during an upgrade; finish it or roll back, see docs/upgrade.md']);
   return found;
 }

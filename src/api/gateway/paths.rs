@@ -79,6 +79,8 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/sites", "/quorate.Keyspaces/Sites"),
     ("keyspace/probe", "/quorate.Keyspaces/Probe"),
     ("keyspace/follow", "/quorate.Keyspaces/Follow"),
+    ("upgrade/status", "/quorate.Upgrade/Status"),
+    ("upgrade/finalize", "/quorate.Upgrade/Finalize"),
 ];
 
 /// Every message and service of `proto/`.

@@ -1,0 +1,187 @@
+//! `upgrade status` and `upgrade finalize`: the cluster version and the members' releases.
+
+use super::connect::Asker;
+use super::page::{Format, Forms, Page};
+use super::{Ctl, Done, Failure};
+use clap::Subcommand;
+use quorate::api::proto::etcdserverpb::MemberListRequest;
+use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
+use quorate::api::proto::quorate::{
+    UpgradeFinalizeRequest, UpgradeMember, UpgradeStatusRequest, UpgradeStatusResponse,
+};
+use std::collections::BTreeSet;
+use tonic::{Code, Status};
+
+const COLUMNS: [&str; 6] = ["id", "name", "release", "supports", "requires", "notes"];
+
+#[derive(Subcommand)]
+pub enum Upgrade {
+    /// Show the cluster version, each member's release, and whether members can still be rolled back
+    Status,
+    /// Raise the cluster version once all members run the new release. No member can be rolled back afterwards
+    Finalize,
+}
+
+impl Upgrade {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        // Before anything irreversible is done.
+        if ctl.format == Format::Fields {
+            ctl.format.check_text()?;
+        }
+        let status = self.ask_any(ctl).await?;
+        let rows: Vec<Vec<String>> = status.members.iter().map(row).collect();
+        let simple = |page: &mut Page| {
+            page.line(format_args!("{}", summary(&status)));
+            page.line(format_args!("{}", crate::print::table(&COLUMNS, &rows).trim_end()));
+        };
+        let table = (&COLUMNS[..], rows.clone());
+        ctl.print(&Forms { table: Some(&table), ..Forms::of(&status, &simple) })
+    }
+
+    /// Members of release 0.1 lack the service, so the others are tried if the endpoint is one.
+    async fn ask_any(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
+        let channel = ctl.member().await?;
+        match self.ask(channel.clone()).await {
+            Err(status) if status.code() == Code::Unimplemented => {}
+            answer => return Ok(answer?),
+        }
+        let request = MemberListRequest { linearizable: false };
+        let members = ClusterClient::new(channel).member_list(request).await?.into_inner().members;
+        let mut endpoints = ctl.connection.all().await?;
+        endpoints.extend(members.into_iter().flat_map(|member| member.client_ur_ls));
+        for endpoint in endpoints {
+            let Ok(channel) = ctl.connection.channel_now(&endpoint).await else { continue };
+            match self.ask(channel).await {
+                Err(status) if matches!(status.code(), Code::Unimplemented | Code::Unavailable) => {
+                }
+                answer => return Ok(answer?),
+            }
+        }
+        Err(Failure::from(
+            "no reachable member has a cluster version: they run Quorate 0.1, which counts as \
+             version 1, or etcd"
+                .to_string(),
+        ))
+    }
+
+    async fn ask(&self, channel: Asker) -> Result<UpgradeStatusResponse, Status> {
+        let mut client = UpgradeClient::new(channel);
+        let response = match self {
+            Upgrade::Status => client.status(UpgradeStatusRequest {}).await,
+            Upgrade::Finalize => client.finalize(UpgradeFinalizeRequest {}).await,
+        };
+        Ok(response?.into_inner())
+    }
+}
+
+fn row(member: &UpgradeMember) -> Vec<String> {
+    let version = |version: u64| if version == 0 { "unknown".into() } else { version.to_string() };
+    let notes = [(!member.connected, "not connected"), (member.hold, "holds the version")];
+    let notes: Vec<&str> = notes.into_iter().filter(|note| note.0).map(|note| note.1).collect();
+    vec![
+        format!("{:x}", member.id),
+        member.name.escape_debug().to_string(),
+        release(member).to_string(),
+        version(member.supported_version),
+        version(member.required_version),
+        notes.join(", "),
+    ]
+}
+
+fn release(member: &UpgradeMember) -> &str {
+    if member.release.is_empty() { "unknown" } else { &member.release }
+}
+
+fn name(member: &UpgradeMember) -> String {
+    match member.name.as_str() {
+        "" => format!("{:x}", member.id),
+        name => name.escape_debug().to_string(),
+    }
+}
+
+/// The members that `is_meant`, for a sentence. `None` if there is none.
+fn names(
+    status: &UpgradeStatusResponse,
+    is_meant: impl Fn(&UpgradeMember) -> bool,
+) -> Option<String> {
+    let names: Vec<String> = status.members.iter().filter(|it| is_meant(it)).map(name).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// The cluster version, and what keeps it from rising.
+pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
+    let (version, target) = (status.cluster_version, status.supported_version);
+    if status.members.iter().all(|member| member.supported_version <= version) {
+        return format!("Cluster version {version} (finalized).");
+    }
+    let rollback = match names(status, |it| it.required_version > version) {
+        None => "Any member can be rolled back.".to_string(),
+        Some(names) => format!("These members can no longer be rolled back: {names}."),
+    };
+    let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
+    let finalize = "\"quorate ctl upgrade finalize\"";
+    let next = if target <= version {
+        "Other members support a newer version: upgrade this one.".to_string()
+    } else if let Some(names) = names(status, is_behind) {
+        format!("Version {target} is held back by {names}.")
+    } else if let Some(seconds) = status.finalizes_in_seconds {
+        let (hours, minutes) = (seconds.div_ceil(60) / 60, seconds.div_ceil(60) % 60);
+        format!("Version {target} will be set in {hours}h {minutes}m, or now by {finalize}.")
+    } else {
+        format!("Version {target} will be set only by {finalize}.")
+    };
+    format!("Cluster version {version} (not finalized). {rollback} {next}")
+}
+
+/// Each release with the members that run it, for `diagnose`.
+pub(super) fn releases(status: &UpgradeStatusResponse) -> String {
+    let releases: BTreeSet<&str> = status.members.iter().map(release).collect();
+    let with_members = |wanted: &str| {
+        format!("{wanted} ({})", names(status, |it| release(it) == wanted).unwrap_or_default())
+    };
+    releases.into_iter().map(with_members).collect::<Vec<_>>().join(", ")
+}
+
+pub(super) fn has_mixed_releases(status: &UpgradeStatusResponse) -> bool {
+    let known = status.members.iter().map(|it| &it.release).filter(|it| !it.is_empty());
+    known.collect::<BTreeSet<_>>().len() > 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(cluster_version: u64, supported: [u64; 2]) -> UpgradeStatusResponse {
+        let member = |(name, supported_version): (&str, u64)| UpgradeMember {
+            name: name.into(),
+            release: format!("0.{supported_version}.0"),
+            supported_version,
+            required_version: cluster_version,
+            connected: true,
+            ..Default::default()
+        };
+        let members = ["a", "b"].into_iter().zip(supported).map(member).collect();
+        UpgradeStatusResponse {
+            cluster_version,
+            supported_version: 2,
+            members,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn the_summary_says_what_happens_next() {
+        assert_eq!(summary(&status(2, [2, 2])), "Cluster version 2 (finalized).");
+        let mixed = status(1, [2, 1]);
+        assert!(summary(&mixed).ends_with("can be rolled back. Version 2 is held back by b."));
+        assert_eq!(releases(&mixed), "0.1.0 (b), 0.2.0 (a)");
+        let mut upgraded = status(1, [2, 2]);
+        assert!(has_mixed_releases(&mixed) && !has_mixed_releases(&upgraded));
+        assert!(summary(&upgraded).contains("will be set only by"));
+        upgraded.finalizes_in_seconds = Some(86_399);
+        assert!(summary(&upgraded).contains("will be set in 24h 0m"));
+        upgraded.members[0].required_version = 2;
+        assert!(summary(&upgraded).contains("can no longer be rolled back: a."));
+    }
+}

@@ -1,0 +1,109 @@
+//! The cluster version as an operator sees it. tests/upgrade/ runs the previous release itself.
+
+use crate::harness::{Cluster, Member, http_get};
+use crate::keyspaces::{ctl, ok, tool};
+use quorate::types::version::QUORATE_VERSION;
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+fn status(member: &Member) -> Value {
+    ok(member, &["upgrade", "status", "-w", "json"]).parse().expect("JSON")
+}
+
+#[track_caller]
+fn wait_for(member: &Member, args: &[&str], text: &str) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let ran = ctl(member, args);
+        if ran.stdout.contains(text) || ran.stderr.contains(text) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{args:?} never says {text:?}: {ran:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn wait_for_status(member: &Member, text: &str) {
+    wait_for(member, &["upgrade", "status"], text);
+}
+
+fn store_format(member: &Member) -> Option<u32> {
+    let store = std::fs::read(member.data_dir.join("member/snap/db")).expect("a store");
+    quorate::btree::format_of(&store)
+}
+
+#[test]
+fn a_new_or_restored_cluster_has_the_newest_version() {
+    let cluster = Cluster::start("version-new", 3, &[]);
+    let member = &cluster.members[0];
+    wait_for_status(member, "Cluster version 2 (finalized).");
+    member.says(&["raised the cluster version"]);
+    wait_for(member, &["diagnose"], &format!("Releases: {QUORATE_VERSION} (m"));
+    let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
+    assert!(metrics.contains("\nquorate_cluster_version 2\n"));
+    assert_eq!(metrics.matches(&format!("release=\"{QUORATE_VERSION}\"}} 2\n")).count(), 3);
+
+    let file = cluster.dir.path().join("backup.db").display().to_string();
+    ok(member, &["snapshot", "save", &file]);
+    let mut restored = Cluster::prepare("version-restored", 1, &[]);
+    let member = &mut restored.members[0];
+    let (dir, initial) = (member.data_dir.display().to_string(), member.initial());
+    let peer_url = member.peer_url();
+    let restore = ["snapshot", "restore", &file, "--data-dir", &dir, "--name", "m1"];
+    let place = ["--initial-cluster", &initial, "--initial-advertise-peer-urls", &peer_url];
+    let token = ["--initial-cluster-token", "it"];
+    assert_eq!(tool("quorateutl", &[&restore[..], &place, &token].concat()).code, 0);
+    member.start();
+    member.serves();
+    wait_for_status(member, "Cluster version 2 (finalized).");
+}
+
+#[test]
+fn a_held_version_rises_only_by_the_command_and_with_all_members() {
+    let flags = ["--hold-cluster-version", "--finalize-upgrade-after=1s"];
+    let mut cluster = Cluster::start("version-held", 3, &flags);
+    wait_for_status(
+        &cluster.members[0],
+        "Any member can be rolled back. Version 2 will be set only by",
+    );
+    ok(&cluster.members[0], &["put", "k", "v"]);
+    cluster.members[2].kill();
+    wait_for_status(&cluster.members[0], "Version 2 is held back by m3.");
+    wait_for(&cluster.members[0], &["upgrade", "finalize"], "held back by m3 (not connected)");
+    assert!(cluster.members.iter().all(|member| store_format(member) == Some(4)));
+
+    cluster.members[2].start();
+    cluster.wait_ready();
+    let member = &cluster.members[1];
+    wait_for_status(member, "will be set only by");
+    ctl(member, &["upgrade", "finalize", "-w", "fields"]).fails("not supported");
+    ok(member, &["keyspace", "create", "tenant"]);
+    ctl(member, &["--keyspace=tenant", "upgrade", "finalize"]).fails("default keyspace");
+    for user in ["root", "reader"] {
+        ok(member, &["user", "add", &format!("{user}:secret")]);
+    }
+    ok(member, &["auth", "enable"]);
+    ctl(member, &["--user=reader:secret", "upgrade", "finalize"]).fails("permission denied");
+    ok(member, &["--user=root:secret", "auth", "disable"]);
+    assert_eq!(status(member)["cluster_version"], 1);
+    for _ in 0..2 {
+        assert!(ok(member, &["upgrade", "finalize"]).starts_with("Cluster version 2 (finalized)."));
+    }
+    assert!(cluster.members.iter().all(|member| store_format(member) == Some(5)));
+}
+
+#[test]
+fn the_version_rises_after_the_delay_once_no_member_holds_it() {
+    let mut cluster = Cluster::start("version-automatic", 1, &["--hold-cluster-version"]);
+    let member = &mut cluster.members[0];
+    ok(member, &["put", "k", "v"]);
+    member.kill();
+    member.add_flag("--hold-cluster-version=false");
+    member.start();
+    member.serves();
+    wait_for_status(member, "Version 2 will be set in 24h 0m");
+    member.kill();
+    member.add_flag("--finalize-upgrade-after=1s");
+    member.start();
+    wait_for_status(member, "Cluster version 2 (finalized).");
+}
