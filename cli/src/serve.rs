@@ -100,8 +100,9 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     drop(progress);
     let running = started.map_err(|error| error.to_string())?;
     // Not before: until here a signal simply ends the process.
+    let stop = stop_signal()?;
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
-    let outcome = serve_clients(config, options, doors.clients, &running, &io).await;
+    let outcome = serve_clients(config, options, doors.clients, &running, &io, stop).await;
     // Whatever happened, the member ends in order.
     let ended = start::close(&running, &*io.clock).await;
     outcome?;
@@ -139,10 +140,15 @@ async fn serve_clients(
     ports: ClientPorts,
     running: &Running,
     io: &Io,
+    stop: impl Future<Output = ()>,
 ) -> Result<(), String> {
     let handle = running.handle.clone();
+    let mut stop = std::pin::pin!(stop);
     if config.initial_corrupt_check {
-        check_for_corruption(config, &handle, io).await?;
+        biased_select! {
+            () = &mut stop => return Ok(()),
+            checked = check_for_corruption(config, &handle, io) => checked?,
+        }
     }
     let shards = Counters::shards(config.client_threads);
     if config.metrics_extensive {
@@ -166,8 +172,6 @@ async fn serve_clients(
         Front::new(&handle, Setup { http, naming, traces, ..setup })
     })
     .map_err(|error| format!("cannot serve clients: {error}"))?;
-    let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
-    let mut interrupt = signal(tokio::signal::unix::SignalKind::interrupt())?;
     let ready = async {
         while !is_ready(&handle) {
             io.clock.sleep_until(io.clock.now() + READY_LOOK).await;
@@ -181,8 +185,7 @@ async fn serve_clients(
         systemd::watch(&handle, io).await;
     };
     biased_select! {
-        _ = terminate.recv() => tracing::info!(signal = "terminated", "received signal; shutting down"),
-        _ = interrupt.recv() => tracing::info!(signal = "interrupt", "received signal; shutting down"),
+        () = &mut stop => {},
         () = handle.stopping() => {},
         () = ready => {},
     }
@@ -207,6 +210,18 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
     }
     // What becomes of it is in the log. Only a member that stops does not end it.
     let _ = handle.defragment().await;
+}
+
+/// Completes on the first SIGTERM or SIGINT after this call, also one that arrives before it is polled.
+fn stop_signal() -> Result<impl Future<Output = ()>, String> {
+    let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
+    let mut interrupt = signal(tokio::signal::unix::SignalKind::interrupt())?;
+    Ok(async move {
+        biased_select! {
+            _ = terminate.recv() => tracing::info!(signal = "terminated", "received signal; shutting down"),
+            _ = interrupt.recv() => tracing::info!(signal = "interrupt", "received signal; shutting down"),
+        }
+    })
 }
 
 fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::Signal, String> {

@@ -360,3 +360,17 @@ fn traces_of_requests_reach_a_collector() {
         assert!(body.contains(part), "{part} is missing");
     }
 }
+
+/// kubeadm asks for the check, and the kubelet kills a member that ignores SIGTERM.
+#[test]
+fn sigterm_during_the_initial_corruption_check_stops_the_member() {
+    // The check waits for the other two members, which never start, and then for an election timeout.
+    let flags = ["--feature-gates=InitialCorruptCheck=true", "--election-timeout=30000"];
+    let mut cluster = Cluster::prepare("early-stop", 3, &flags);
+    let member = &mut cluster.members[0];
+    member.start();
+    member.says(&["starting initial corruption check"]);
+    let (status, _) = member.terminate();
+    assert_eq!(status.code(), Some(0), "{}", member.log_text());
+    assert!(!member.log_text().contains("corruption checking passed"), "{}", member.log_text());
+}
