@@ -24,6 +24,7 @@ mod gateway;
 mod harness;
 mod http;
 mod insight;
+mod install;
 mod keyspaces;
 mod layers;
 mod membership;

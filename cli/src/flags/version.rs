@@ -1,6 +1,6 @@
 //! The output of `quorate --version`.
 
-use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
+use quorate::types::version::{ClusterVersion, ETCD_VERSION, QUORATE_VERSION};
 use quorate::{btree, continuous, wal};
 
 /// etcd's four lines, which scripts parse, then Quorate's release and the newest version of each
@@ -20,6 +20,7 @@ pub fn version() -> String {
         format!("Store Format: {}", btree::FORMAT),
         format!("WAL Format: {}", wal::FORMAT),
         format!("Continuous Backup Format: {}", continuous::FORMAT),
+        format!("Cluster Version: {}", ClusterVersion::LATEST),
     ];
     lines.join("\n") + "\n"
 }

@@ -1,0 +1,117 @@
+//! What is installed: three binaries that work wherever they are copied, and one version everywhere.
+//! `tests/install/run.sh` does the same with `cargo install` and the Debian package.
+
+use crate::harness::{Cluster, Ran, TempDir, free_port, repository};
+use quorate::types::version::{ClusterVersion, ETCD_VERSION, QUORATE_VERSION};
+use std::path::Path;
+use std::process::Command;
+
+/// Runs `binary` from a directory that holds nothing else, with an empty environment.
+fn run_alone(binary: &str, args: &[&str]) -> String {
+    // A hard link, because a file that was just written may be busy in another test's child process.
+    let name = format!("alone-{}-{:?}", std::process::id(), std::thread::current().id());
+    let dir = TempDir(Path::new(env!("CARGO_TARGET_TMPDIR")).join(name));
+    std::fs::create_dir_all(dir.path()).expect("the directory is created");
+    let program = dir.path().join("renamed");
+    std::fs::hard_link(binary, &program).expect("the binary is linked");
+    let ran = Ran::from(Command::new(program).args(args).env_clear().output().expect("it starts"));
+    assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
+    ran.stdout
+}
+
+fn read(file: &str) -> String {
+    std::fs::read_to_string(repository().join(file)).unwrap_or_else(|e| panic!("{file}: {e}"))
+}
+
+#[test]
+fn the_tools_are_binaries_of_their_own() {
+    let ctl = |args: &[&str]| run_alone(env!("CARGO_BIN_EXE_quoratectl"), args);
+    let mut cluster = Cluster::start("install", 1, &[]);
+    let endpoints = format!("--endpoints={}", cluster.endpoints());
+    let snapshot = cluster.dir.path().join("snapshot.db").display().to_string();
+    assert_eq!(ctl(&[&endpoints, "put", "key", "saved"]), "OK\n");
+    ctl(&[&endpoints, "snapshot", "save", &snapshot]);
+    ctl(&[&endpoints, "put", "key", "later"]);
+
+    let member = &mut cluster.members[0];
+    member.terminate();
+    std::fs::remove_dir_all(&member.data_dir).expect("the data directory is removed");
+    let peer_url = format!("http://127.0.0.1:{}", member.peer_port);
+    let restore = [
+        "snapshot",
+        "restore",
+        &snapshot,
+        &format!("--name={}", member.name),
+        &format!("--data-dir={}", member.data_dir.display()),
+        &format!("--initial-cluster={}={peer_url}", member.name),
+        &format!("--initial-advertise-peer-urls={peer_url}"),
+    ];
+    run_alone(env!("CARGO_BIN_EXE_quorateutl"), &restore);
+    member.start();
+    cluster.wait_ready();
+    assert_eq!(ctl(&[&endpoints, "get", "key"]), "key\nsaved\n");
+}
+
+#[test]
+fn a_boolean_flag_with_its_value_after_a_space_takes_effect() {
+    let mut cluster = Cluster::start("spaced", 3, &["--strict-reconfig-check", "false"]);
+    cluster.members[2].terminate();
+    // The strict check refuses a new voter while a member is down.
+    let endpoints = format!("--endpoints={}", cluster.members[0].client());
+    let peer_urls = format!("--peer-urls=http://127.0.0.1:{}", free_port());
+    let add = [&endpoints, "member", "add", "fourth", &peer_urls];
+    assert!(run_alone(env!("CARGO_BIN_EXE_quoratectl"), &add).contains("added to cluster"));
+}
+
+#[test]
+fn version_names_the_formats() {
+    let text = run_alone(env!("CARGO_BIN_EXE_quorate"), &["--version"]);
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!(lines[4], format!("Quorate Version: {QUORATE_VERSION}"));
+    let expected = [
+        format!("Store Format: {}", quorate::btree::FORMAT),
+        format!("WAL Format: {}", quorate::wal::FORMAT),
+        format!("Continuous Backup Format: {}", quorate::continuous::FORMAT),
+        format!("Cluster Version: {}", ClusterVersion::LATEST),
+    ];
+    assert_eq!(lines[5..], expected);
+}
+
+#[test]
+fn packaging_and_docs_name_this_release() {
+    let version = QUORATE_VERSION;
+    let kubeadm_tag = format!("{ETCD_VERSION}-quorate.{version}");
+    for (file, text) in [
+        ("CHANGELOG.md", format!("\n## {version}\n")),
+        ("README.md", format!("| Status | {version} ")),
+        ("docs/install.md", format!("quorate_{version}_amd64.deb")),
+        ("docs/kubernetes.md", format!("imageTag: {kubeadm_tag}\n")),
+        ("packaging/Dockerfile", format!("quorate:{version} ")),
+        ("packaging/Dockerfile", format!("/etcd:{kubeadm_tag} ")),
+        ("packaging/debian/changelog", format!("quorate ({version}) ")),
+        ("packaging/kubernetes/chart/Chart.yaml", format!("\nappVersion: {version}\n")),
+        ("packaging/kubernetes/static-pod.yaml", format!("/etcd:{kubeadm_tag}\n")),
+    ] {
+        assert!(read(file).contains(&text), "{file} lacks {text:?}");
+    }
+}
+
+/// Listing fails for a dangling link or a build script outside the package, and compiles nothing.
+#[test]
+fn the_published_packages_hold_what_their_builds_read() {
+    for (package, files) in [
+        (
+            "quorate",
+            ["src/lib.rs", "proto/generated/descriptors.bin", "src/api/console/index.html"],
+        ),
+        ("quorate-cli", ["src/main.rs", "src/bin/quoratectl.rs", "src/bin/quorateutl.rs"]),
+    ] {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["package", "--list", "--allow-dirty", "--offline", "--package", package]);
+        let ran = Ran::from(cargo.current_dir(repository()).output().expect("cargo starts"));
+        assert_eq!(ran.code, 0, "{ran:?}");
+        for file in files.into_iter().chain(["LICENSE", "README.md", "build.rs"]) {
+            assert!(ran.stdout.lines().any(|line| line == file), "{package} lacks {file}");
+        }
+    }
+}
