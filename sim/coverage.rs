@@ -65,6 +65,7 @@ const NOTES: &[&str] = &[
 const NEWS: &[&str] = &[
     "AlarmDisarmed",
     "AlarmRaised",
+    "ClusterVersion",
     "KeyspaceMoves",
     "Leader",
     "LostLeader",
@@ -75,6 +76,7 @@ const NEWS: &[&str] = &[
     "MemberPublished",
     "MemberRemoved",
     "NoLeader",
+    "ProposalDropped",
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {

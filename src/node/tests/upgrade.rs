@@ -34,19 +34,29 @@ fn introduce(cluster: &mut Cluster) {
     }
 }
 
+/// Until all members know the leader and each other's names.
+fn settle(cluster: &mut Cluster) {
+    cluster.run_until("a settled cluster", 20_000, |cluster| {
+        cluster.ids().into_iter().map(|id| &cluster.member(id).core).all(|core| {
+            core.soft(ROOT).is_some_and(|soft| Some(soft.leader) == cluster.leader(ROOT))
+                && core.root().members.values().all(|member| !member.name.is_empty())
+        })
+    });
+    cluster.converge(1);
+}
+
 fn restart_with(cluster: &mut Cluster, id: NodeId, supported: ClusterVersion) {
     cluster.crash(id);
     cluster.nodes.get_mut(&id).unwrap().config.core.upgrade.supported = supported;
     cluster.start(id).unwrap();
     introduce(cluster);
-    cluster.settle(1);
-    cluster.converge(1);
+    settle(cluster);
 }
 
 /// Three members that were started on the old release and now run the new one.
 fn upgraded(tune: impl Fn(usize, &mut BootConfig)) -> Cluster {
-    let mut cluster = Cluster::settled(3, 1, old_release);
-    cluster.converge(1);
+    let mut cluster = Cluster::new(3, 1, old_release);
+    settle(&mut cluster);
     for (at, id) in cluster.ids().into_iter().enumerate() {
         tune(at, &mut cluster.nodes.get_mut(&id).unwrap().config);
         restart_with(&mut cluster, id, V2);
