@@ -13,6 +13,7 @@ mod bad_input;
 mod btree_threads;
 mod certificates;
 mod client;
+mod compat;
 mod connections;
 mod console;
 mod continuous;

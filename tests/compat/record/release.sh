@@ -1,0 +1,70 @@
+#!/usr/bin/env bash
+# Records the interfaces of a release with that release's own code: interfaces/COMMIT.txt, and for
+# 9d62c21 also wire/v1.txt. Writes the rustdoc JSON that rust_api.py reads to QUORATE_OLD_DIR/doc/COMMIT.
+#
+#   release.sh 8451ed1|9d62c21
+set -euo pipefail
+commit=${1:?usage: release.sh COMMIT}
+record=$(cd "$(dirname "$0")" && pwd)
+binary=$(QUORATE_OLD_PROFILE=dev "$record/build.sh" "$commit")
+old=${binary%/bin/*}
+export CARGO_TARGET_DIR=$old/target CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false PYTHONDONTWRITEBYTECODE=1 LC_ALL=C
+cd "$old/src/$commit"
+# Cargo cannot tell the commits in the target directory apart, except by the age of their files.
+find . -name lib.rs -exec touch {} +
+
+if [ "$commit" = 8451ed1 ]; then
+  program=src/bin/record.rs flags=src/cli/flags.rs packages=(quorate)
+  imports='use quorate::cli;'
+  problems='false' descriptors='include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"))'
+else
+  program=cli/src/bin/record.rs flags=cli/src/table.rs packages=(quorate quorate-cli)
+  imports="use quorate_cli as cli; #[path = \"$record/codec.rs\"] mod codec; #[path = \"$record/wire.rs\"] mod wire;"
+  problems='!typed.problems.is_empty()' descriptors=quorate::api::proto::DESCRIPTORS
+  wire='if std::env::args().len() > 1 { return wire::print(); }'
+fi
+
+mkdir -p "$old/doc/$commit" "$(dirname "$program")"
+for package in "${packages[@]}"; do
+  json=$old/doc/$commit/${package/-/_}.json
+  [ -e "$json" ] && continue
+  RUSTC_BOOTSTRAP=${package/-/_} cargo rustdoc --locked -p "$package" --lib -- -Zunstable-options --output-format json
+  cp "$CARGO_TARGET_DIR/doc/${json##*/}" "$json"
+done
+
+# 8451ed1 does not export the definitions of its tools.
+for tool in src/cli/{ctl,utl}.rs; do
+  if [ -e "$tool" ] && ! grep -q 'pub fn command' "$tool"; then
+    echo 'pub fn command() -> clap::Command { <Typed as clap::CommandFactory>::command() }' >>"$tool"
+  fi
+done
+cat >"$program" <<RUST
+$imports
+#[path = "$record/describe.rs"] mod describe;
+fn main() {
+    ${wire:-}
+    let mut lines = describe::command("quoratectl", &cli::ctl::command());
+    lines.extend(describe::command("quorateutl", &cli::utl::command()));
+    lines.extend(describe::protobuf($descriptors));
+    for name in std::io::stdin().lines() {
+        lines.extend(describe::flag(&name.unwrap(), |args, env| {
+            cli::flags::parse(args, env).is_ok_and(|typed| {
+                !($problems) && !typed.warnings.iter().any(|it| it.contains("ETCD_"))
+            })
+        }));
+    }
+    println!("{}", lines.join("\n"));
+}
+RUST
+cargo build --locked --bin record
+
+# Every word in quotes may be a flag: the release's parser decides.
+candidates=$(grep -oE '"[a-z][a-z0-9-]*"' "$flags" | tr -d '"' | sed 'p; s/^/experimental-/')
+lines=$("$CARGO_TARGET_DIR/debug/record" <<<"$candidates" && python3 "$record/endpoints.py" "$binary" .)
+{
+  echo "# The interfaces of $commit. Recorded by tests/compat/record/release.sh."
+  sort -u <<<"$lines"
+} >"$record/../interfaces/$commit.txt"
+if [ -n "${wire:-}" ]; then
+  "$CARGO_TARGET_DIR/debug/record" wire >"$record/../wire/v1.txt"
+fi

@@ -1,0 +1,91 @@
+//! Data directories, a snapshot and a continuous backup that old servers wrote open with their
+//! whole content.
+
+use super::fixture::{Fixture, start, tool};
+use quorate::btree::{Store, StoreOptions, format_of};
+use quorate::io::OsDisk;
+use quorate::multiraft::meta::GroupMeta;
+use quorate::types::GroupId;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The last entry of the root group that the store file holds.
+fn checkpointed_index(data_dir: &Path) -> u64 {
+    let (path, options) = (data_dir.join("member/snap/db"), StoreOptions { cache_bytes: 1 << 20 });
+    let store = Store::open_to_read(Arc::new(OsDisk), &path, options).expect("the store opens");
+    GroupMeta::decode(&store.group_metas()[&GroupId::ROOT], &path)
+        .expect("a group's meta")
+        .applied
+        .0
+}
+
+fn opens_whole(commit: &str, format: u32) {
+    let fixture = Fixture::unpack(commit);
+    let (killed, stopped) = (fixture.path("killed"), fixture.path("stopped"));
+    let to_replay = checkpointed_index(&stopped) - checkpointed_index(&killed);
+    assert!(to_replay > 50, "only {to_replay} entries are beyond the checkpoint");
+
+    for directory in ["killed", "stopped"] {
+        let store = std::fs::read(fixture.path(directory).join("member/snap/db")).expect("a store");
+        assert_eq!(format_of(&store), Some(format));
+        let mut member = fixture.member(directory, &[]);
+        let data_dir = member.data_dir.display().to_string();
+        tool(&["utl", "verify", &data_dir]);
+        start(&mut member);
+        fixture.replay("content.json", &member);
+        if directory == "stopped" {
+            // Old rows are also overwritten, compacted and deleted as the old server did it.
+            fixture.replay("workload.json", &member);
+        } else {
+            // The checkpoint of this build now stands on top of the old pages.
+            member.terminate();
+            start(&mut member);
+            fixture.replay("content.json", &member);
+        }
+        member.terminate();
+        tool(&["utl", "verify", &data_dir]);
+    }
+}
+
+#[test]
+fn store_format_1_and_wal_format_1_open_whole() {
+    opens_whole("8451ed1", 1);
+}
+
+#[test]
+fn store_format_3_opens_whole() {
+    opens_whole("74e0a4e", 3);
+}
+
+#[test]
+fn store_format_4_opens_whole() {
+    opens_whole("9d62c21", 4);
+}
+
+fn restores_whole(source: &str) {
+    let fixture = Fixture::unpack("9d62c21");
+    let mut member = fixture.member("restored", &[]);
+    // The recorded peer URL gives the recorded cluster and member IDs. Nothing dials it.
+    tool(&[
+        "utl",
+        "snapshot",
+        "restore",
+        &fixture.path(source).display().to_string(),
+        &format!("--data-dir={}", member.data_dir.display()),
+        "--name=m1",
+        "--initial-cluster=m1=http://127.3.90.1:2380",
+        "--initial-advertise-peer-urls=http://127.3.90.1:2380",
+    ]);
+    start(&mut member);
+    fixture.replay("restored.json", &member);
+}
+
+#[test]
+fn continuous_backup_format_1_restores_whole() {
+    restores_whole("backup");
+}
+
+#[test]
+fn a_released_snapshot_restores_whole() {
+    restores_whole("snapshot.db");
+}

@@ -1,0 +1,193 @@
+//! While the cluster is at version 1, this build writes only what 9d62c21 reads, so that a member
+//! can roll back.
+
+use super::codec::{Value, decode};
+use super::fixture::{FLAGS, Fixture, Gateway, start, tool};
+use super::version1::{self, BY_KEY, BY_KEY_BUFFER, Directory, META, ROOT};
+use super::wire::min_version;
+use super::{assert_none, lines_by_version, source};
+use crate::harness::{Member, free_port};
+use quorate::types::version::ClusterVersion;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+const HOLD: &str = "--hold-cluster-version";
+
+/// Reads a data directory, and requires that all of it belongs to version 1.
+#[track_caller]
+fn read(data_dir: &Path) -> Directory {
+    let directory = version1::read(data_dir).unwrap_or_else(|what| {
+        panic!("9d62c21 cannot read what was written at cluster version 1: {what}")
+    });
+    for ((group, index), (kind, data)) in &directory.entries {
+        let value = match kind {
+            0 if data.is_empty() => continue,
+            1 => decode("Proposal", data),
+            _ => match decode("ConfChange", data) {
+                Ok(Value::ConfChange(it)) if !it.context.is_empty() => {
+                    decode("Context", &it.context)
+                }
+                other => other,
+            },
+        };
+        let value =
+            value.unwrap_or_else(|_| panic!("entry {index} of group {group} does not decode"));
+        assert_eq!(
+            min_version(&value),
+            ClusterVersion::V1,
+            "entry {index} of group {group}: {value:?}"
+        );
+    }
+    directory
+}
+
+/// The rows that do not depend on when and where the member ran.
+fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String> {
+    let mut rows = BTreeMap::new();
+    for ((group, kind, key), (value, live)) in &directory.rows {
+        // The applied index, and a member's client URLs.
+        if !matches!((*kind, &key[..]), (META, b"s") | (ROOT, [b'm', ..])) {
+            // A buffered row replaces the one in the by-key tree, which comes first.
+            let kind = if *kind == BY_KEY_BUFFER { BY_KEY } else { *kind };
+            rows.insert((*group, kind, key.clone()), format!("{live} {}", value.escape_ascii()));
+        }
+    }
+    rows
+}
+
+/// Members of both releases install each other's rows from Raft snapshots, and raise CORRUPT if
+/// their running hashes differ.
+#[test]
+fn a_released_log_gives_the_released_rows_and_state_hashes() {
+    let fixture = Fixture::unpack("9d62c21");
+    let (log, released) = (read(&fixture.path("killed")).entries, read(&fixture.path("stopped")));
+    let mut member = fixture.member("killed", &[HOLD]);
+    start(&mut member);
+    fixture.replay("content.json", &member);
+    member.terminate();
+    let ours = read(&member.data_dir);
+
+    let (expected, actual) = (replicated_rows(&released), replicated_rows(&ours));
+    for key @ (group, kind, row) in expected.keys().chain(actual.keys()) {
+        let row = row.escape_ascii();
+        assert_eq!(
+            actual.get(key),
+            expected.get(key),
+            "row {row} in tree kind {kind} of group {group}"
+        );
+    }
+    let is_shared = |at: &&(u64, u64)| log.contains_key(at) && ours.hashes.contains_key(at);
+    let shared: Vec<_> = released.hashes.keys().filter(is_shared).collect();
+    assert!(shared.len() > 100, "only {} hashes can be compared", shared.len());
+    for at in shared {
+        assert_eq!(ours.hashes[at], released.hashes[at], "the state hash at (group, index) {at:?}");
+    }
+}
+
+/// Adds a member that gets its state from Raft snapshots, and moves a keyspace to it.
+fn add_member(fixture: &Fixture, first: &Member) -> Member {
+    let mut gateway = Gateway::new(first);
+    let id = gateway.until_ok("cluster/member/list", &json!({}))["members"][0]["ID"].clone();
+    gateway.until_ok("cluster/member/update", &json!({"ID": id, "peerURLs": [first.peer_url()]}));
+    let ports = (free_port(), free_port());
+    let url = format!("http://127.0.0.1:{}", ports.1);
+    let added =
+        gateway.until_ok("cluster/member/add", &json!({"peerURLs": [url], "isLearner": true}));
+    let cluster = format!("{},m2={url}", first.initial());
+    let mut second = Member::new(&fixture.path(""), "m2", ports, &cluster, "existing", &FLAGS);
+    second.start();
+    gateway.until_ok("cluster/member/promote", &json!({"ID": added["member"]["ID"]}));
+    ctl(first, &["keyspace", "zone", "m2", "zone-b"]);
+    ctl(first, &["keyspace", "place", "placed2", "--on=m2"]);
+    second
+}
+
+fn ctl(member: &Member, args: &[&str]) -> String {
+    let endpoints = format!("--endpoints={}", member.client());
+    tool(
+        &[&["ctl", &endpoints, "--user=root:root-password", "--command-timeout=60s"], args]
+            .concat(),
+    )
+}
+
+#[test]
+fn nothing_newer_than_version_1_is_written_until_the_upgrade_is_finalized() {
+    let fixture = Fixture::unpack("9d62c21");
+    let mut first = fixture.member("stopped", &[HOLD]);
+    start(&mut first);
+    fixture.replay("workload.json", &first);
+    first.kill();
+    read(&first.data_dir);
+
+    start(&mut first);
+    ctl(&first, &["keyspace", "clone", "team3", "clone3"]);
+    let mut second = add_member(&fixture, &first);
+    ctl(&first, &["defrag"]);
+    first.terminate();
+    second.terminate();
+    for member in [&first, &second] {
+        let directory = read(&member.data_dir);
+        let kinds: BTreeSet<u8> = directory.rows.keys().map(|(_, kind, _)| *kind).collect();
+        assert!(kinds.is_superset(&[1, 2, 3, 4, 5, 10].into()), "{}: {kinds:?}", member.name);
+    }
+
+    // The reader does notice a newer format.
+    second.start();
+    start(&mut first);
+    Gateway::new(&second).until_ok("cluster/member/list", &json!({"linearizable": true}));
+    ctl(&first, &["upgrade", "finalize"]);
+    first.terminate();
+    let refusal = version1::read(&first.data_dir).err().expect("a finalized directory is newer");
+    assert!(refusal.contains("store format"), "{refusal}");
+}
+
+#[test]
+fn a_cluster_created_at_version_1_writes_nothing_newer() {
+    let mut cluster = crate::harness::Cluster::start("compat-held", 1, &[HOLD]);
+    let member = &mut cluster.members[0];
+    tool(&["ctl", &format!("--endpoints={}", member.client()), "put", "key", "value"]);
+    member.terminate();
+    assert!(read(&member.data_dir).rows.contains_key(&(1, BY_KEY, b"key".to_vec())));
+}
+
+/// `MODULE TYPE = VALUE` for each constant that looks like a tag, a flag, a tree kind, a magic number
+/// or a format number in the modules that write to the data directory.
+fn format_constants() -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for module in ["btree", "wal", "mvcc", "multiraft", "auth"] {
+        for line in source(module).lines() {
+            let declaration = line.split_once("const ").and_then(|(_, it)| it.split_once(": "));
+            if let Some((name, rest)) = declaration.filter(|(name, _)| !name.contains(' ')) {
+                let is_tag = ["u8 =", "TreeKind =", "&[u8"].iter().any(|it| rest.starts_with(it));
+                let is_limit = name.ends_with("_MAX") || name.ends_with("_MIN");
+                if is_tag && !is_limit || name.contains("FORMAT") || name.contains("MAGIC") {
+                    found.insert(format!("{module} {}", rest.trim_end_matches([';', ' '])));
+                }
+            }
+        }
+        for table in source(module).split("numbered!(").skip(1) {
+            let (name, rows) =
+                table.split(");").next().and_then(|it| it.split_once(" {")).expect("a table");
+            let numbers = rows.split(',').filter_map(|row| Some(row.split_once("=>")?.0.trim()));
+            found.extend(numbers.map(|number| format!("{module} {name} = {number}")));
+        }
+    }
+    found
+}
+
+/// The workload above cannot reach a feature that is added later, so the source is searched too.
+#[test]
+fn every_disk_format_constant_is_recorded_under_a_cluster_version() {
+    let recorded: BTreeSet<String> =
+        lines_by_version("disk").into_iter().map(|(_, line)| line).collect();
+    let declared = format_constants();
+    let new: Vec<String> = declared.difference(&recorded).cloned().collect();
+    assert_none(
+        &new,
+        "An earlier release cannot read a file that uses these constants. Write them only once an \
+         unreleased cluster version is in force, and list them in its file in tests/compat/disk/:",
+    );
+    let gone: Vec<String> = recorded.difference(&declared).cloned().collect();
+    assert_none(&gone, "Existing files may use these constants, which the source no longer has:");
+}

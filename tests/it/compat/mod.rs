@@ -1,0 +1,102 @@
+//! Guards against breaking what a release stored, sent or offered. The records that they compare
+//! with are in tests/compat/; its README says how each was made.
+
+#[path = "../../compat/record/codec.rs"]
+mod codec;
+mod data;
+#[path = "../../compat/record/describe.rs"]
+mod describe;
+mod disk;
+mod fixture;
+mod interfaces;
+#[rustfmt::skip]
+#[allow(warnings, let_underscore_lock, clippy::all, reason = "generated, and only compiled")]
+#[path = "../../compat/interfaces/9d62c21.rs"]
+mod rust_api;
+mod version1;
+mod wire;
+
+use crate::harness::repository;
+use quorate::types::version::ClusterVersion;
+use std::path::{Path, PathBuf};
+
+/// The records of released versions, with the first half of their SHA-256. A release does not
+/// change, so neither do these files: whatever is new belongs to a newer version.
+const RELEASED: &[(&str, &str)] = &[
+    ("data/8451ed1.tar.gz", "b2a95de39c7369bd547811db3850f79a"),
+    ("data/74e0a4e.tar.gz", "e24ee0d8ca3152920f1e7f646826c973"),
+    ("data/9d62c21.tar.gz", "5191cfb0f868435a2c7954bdf2f35d95"),
+    ("disk/v1.txt", "49a2a9e7ac6b0df09f6ca985bb7cce25"),
+    ("interfaces/8451ed1.txt", "20f5f33a4fbefda21294a81f41ed80f7"),
+    ("interfaces/9d62c21.txt", "383fa764c58a145e3d028fba65317f35"),
+    ("interfaces/superseded.txt", "9f4623f2bc6f436daba8c64e5a2dd0c6"),
+    ("wire/v1.txt", "7f13359a9b65375793ee2179565150a2"),
+];
+
+fn path(name: &str) -> PathBuf {
+    repository().join("tests/compat").join(name)
+}
+
+/// The lines of a file of tests/compat/, without comments.
+fn lines(name: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(path(name));
+    let text = text.unwrap_or_else(|error| panic!("tests/compat/{name}: {error}"));
+    text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(Into::into).collect()
+}
+
+/// The lines of `DIRECTORY/vN.txt` for every cluster version N.
+fn lines_by_version(directory: &str) -> Vec<(ClusterVersion, String)> {
+    let of = |n| {
+        lines(&format!("{directory}/v{n}.txt")).into_iter().map(move |it| (ClusterVersion(n), it))
+    };
+    (1..=ClusterVersion::LATEST.0).flat_map(of).collect()
+}
+
+/// The files below `path`, or that file itself, in order.
+fn files(path: &Path) -> Vec<PathBuf> {
+    if !path.is_dir() {
+        return vec![path.to_path_buf()];
+    }
+    let entries = std::fs::read_dir(path).expect("a readable directory");
+    let mut found: Vec<_> = entries.flatten().flat_map(|entry| files(&entry.path())).collect();
+    found.sort();
+    found
+}
+
+/// The library's code in `src/PLACE`, without comments and tests.
+fn source(place: &str) -> String {
+    let mut code = String::new();
+    for file in files(&repository().join("src").join(place)) {
+        let relative = file.strip_prefix(repository()).expect("in the repository");
+        let is_test =
+            relative.iter().any(|it| it == "tests" || it == "tests.rs" || it == "harness.rs");
+        if is_test || file.extension().is_none_or(|extension| extension != "rs") {
+            continue;
+        }
+        let text = std::fs::read_to_string(&file).expect("a readable source file");
+        let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        for line in text.lines() {
+            code += line.split("//").next().unwrap_or_default();
+            code += "\n";
+        }
+    }
+    code
+}
+
+#[track_caller]
+fn assert_none(problems: &[String], advice: &str) {
+    assert!(problems.is_empty(), "{advice}\n\n{}\n", problems.join("\n"));
+}
+
+#[test]
+fn records_of_releases_are_unchanged() {
+    for (name, expected) in RELEASED {
+        let bytes = std::fs::read(path(name)).expect(name);
+        let digest = ring::digest::digest(&ring::digest::SHA256, &bytes);
+        assert!(
+            codec::hex(&digest.as_ref()[..16]) == *expected,
+            "tests/compat/{name} describes a release and must not change: restore it from git, and \
+             record what is new under a newer cluster version (HACKING.md)"
+        );
+    }
+}

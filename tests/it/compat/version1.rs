@@ -1,0 +1,327 @@
+//! A strict reader of data directories at cluster version 1: store format 4 and WAL format 1, as
+//! 9d62c21 reads and writes them.
+//!
+//! It shares no code with the store and the WAL, so that it does not change when they do. It must
+//! never learn a new tag or field: 9d62c21 will not. Checksums are left to the fixtures' tests.
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+const PAGE: usize = 4096;
+pub const BY_KEY: u8 = 2;
+pub const META: u8 = 3;
+pub const BY_KEY_BUFFER: u8 = 6;
+pub const ROOT: u8 = 10;
+
+/// What a data directory holds.
+#[derive(Default)]
+pub struct Directory {
+    /// Value and live flag, by group, tree kind and key.
+    pub rows: BTreeMap<(u64, u8, Vec<u8>), (Vec<u8>, bool)>,
+    /// The running state hashes that the store remembers, by group and log index.
+    pub hashes: BTreeMap<(u64, u64), u64>,
+    /// Kind and data of the WAL's entries, by group and log index.
+    pub entries: BTreeMap<(u64, u64), (u8, Bytes)>,
+}
+
+/// Every method returns `None` for bytes that are not what it reads.
+struct Scan<'a>(&'a [u8]);
+
+fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
+}
+
+impl<'a> Scan<'a> {
+    fn take(&mut self, length: usize) -> Option<&'a [u8]> {
+        self.0.split_off(..length)
+    }
+    fn fixed(&mut self, length: usize) -> Option<u64> {
+        Some(self.take(length)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    }
+    fn byte_below(&mut self, limit: u64) -> Option<u64> {
+        self.fixed(1).filter(|byte| *byte < limit)
+    }
+    fn flag(&mut self) -> Option<bool> {
+        Some(self.byte_below(2)? == 1)
+    }
+    fn varint(&mut self) -> Option<u64> {
+        let length = self.0.iter().take(10).position(|byte| *byte < 0x80)? + 1;
+        Some(self.take(length)?.iter().rev().fold(0, |n, byte| n << 7 | u64::from(byte & 0x7f)))
+    }
+    fn varints(&mut self, count: usize) -> Option<()> {
+        (0..count).try_for_each(|_| self.varint().map(drop))
+    }
+    fn bytes(&mut self) -> Option<&'a [u8]> {
+        let length = self.varint()?;
+        self.take(length as usize)
+    }
+    fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        (0..self.varint()?).map(|_| item(self)).collect()
+    }
+    fn end(&self) -> Option<()> {
+        require(self.0.is_empty())
+    }
+}
+
+/// Reads a data directory, or names the first thing in it that version 1 does not have.
+pub fn read(data_dir: &Path) -> Result<Directory, String> {
+    let mut directory = Directory::default();
+    for file in super::files(data_dir) {
+        let name = file.strip_prefix(data_dir).expect("below it").to_string_lossy();
+        let content = || std::fs::read(&file).expect("a readable file");
+        let result = match name.strip_prefix("member/").unwrap_or_default() {
+            "snap/db" => directory.read_store(&content()),
+            wal if wal.starts_with("wal/") && wal.ends_with(".wal") => {
+                directory.read_segment(&content())
+            }
+            wal if wal.starts_with("wal/") && wal.ends_with(".tmp") => Ok(()),
+            "lock" => Ok(()),
+            // 9d62c21 ignores these files, and they hold no data that it would miss.
+            "clean-shutdown" | "initial-state" | "wal-dir" | "snap/reserve" => Ok(()),
+            _ => Err("a file that 9d62c21 neither reads nor keeps up to date".to_string()),
+        };
+        result.map_err(|what| format!("{name}: {what}"))?;
+    }
+    Ok(directory)
+}
+
+/// The extent that a page reference points to.
+fn extent<'a>(file: &'a [u8], reference: &[u8]) -> Option<&'a [u8]> {
+    let (page, pages) = (Scan(reference).fixed(8)?, Scan(reference.get(20..)?).fixed(4)?);
+    file.get(page as usize * PAGE..)?.get(..pages as usize * PAGE)
+}
+
+type Leaves<'a> = Vec<(&'a [u8], &'a [u8], bool)>;
+
+/// Key, value and live flag of every entry below a node.
+fn leaves<'a>(file: &'a [u8], reference: &[u8]) -> Option<Leaves<'a>> {
+    let node = extent(file, reference)?;
+    let mut header = Scan(node);
+    let (kind, level, unused, count) =
+        (header.fixed(1)?, header.fixed(1)?, header.fixed(2)?, header.fixed(4)?);
+    require(kind == 0xb7 && unused == 0)?;
+    header.take(24)?;
+    let mut found = Vec::new();
+    for _ in 0..count {
+        let slot = header.fixed(4)? as usize;
+        let mut entry = Scan(node.get(node.len().checked_sub(slot & 0x7fff_ffff)?..)?);
+        let (key, value) = (entry.bytes()?, entry.bytes()?);
+        if level == 0 {
+            found.push((key, value, slot >> 31 == 1));
+        } else {
+            require(value.len() == 40)?;
+            found.extend(leaves(file, value)?);
+        }
+    }
+    Some(found)
+}
+
+fn free_space_map(file: &[u8], reference: &[u8]) -> Option<()> {
+    let index = extent(file, reference)?;
+    require(index[..4] == [0xd1, 0, 0, 0])?;
+    let mut chunks = index[32..].chunks(24).take(Scan(&index[4..]).fixed(4)? as usize);
+    chunks.try_for_each(|chunk| require(extent(file, chunk)?.starts_with(&[0xc5, 0, 0, 0])))
+}
+
+fn group_meta(value: &mut Scan) -> Option<()> {
+    require(value.varint()? == 1)?;
+    value.varints(4)?;
+    for _ in ["voters", "learners", "outgoing voters", "next learners"] {
+        value.list(|it| it.take(8))?;
+    }
+    value.flag()?;
+    value.end()
+}
+
+/// One version of one key, up to the end of its value.
+fn record(value: &mut Scan, is_head: bool) -> Option<()> {
+    let flags = value.byte_below(16)?;
+    let [tombstone, value_apart, leased, key_apart] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
+    require(key_apart == is_head && (is_head || !value_apart))?;
+    value.varints(if tombstone { 3 } else { 5 + usize::from(leased) })?;
+    value.list(|ancestor| ancestor.varints(2))?;
+    if !key_apart {
+        value.bytes()?;
+    }
+    if value_apart {
+        value.varint()?;
+    } else if !tombstone {
+        value.0 = &[];
+    }
+    Some(())
+}
+
+fn auth_row(key: &[u8], value: &mut Scan) -> Option<()> {
+    match key {
+        b"c" => value.flag().and_then(|_| value.varints(1)),
+        [b'u', ..] => {
+            if value.flag()? {
+                value.bytes()?;
+            }
+            value.list(Scan::bytes).map(drop)
+        }
+        [b'r', ..] => {
+            value.list(|it| Some((it.byte_below(3)?, it.bytes()?, it.bytes()?))).map(drop)
+        }
+        _ => None,
+    }
+}
+
+fn keyspace_row(value: &mut Scan) -> Option<()> {
+    let members = |value: &mut Scan| value.list(Scan::varint).map(drop);
+    members(value)?;
+    // Name, quota, phase, limits and the kind of load.
+    value.bytes()?;
+    value.varint()?;
+    value.byte_below(4)?;
+    require(value.list(Scan::varint)?.len() == 7)?;
+    if value.byte_below(3)? == 2 {
+        value.varint()?;
+    }
+    if value.0.is_empty() {
+        return Some(());
+    }
+    // The placement, in the order of its fields. The weight is optional.
+    value.varint()?;
+    (0..3).try_for_each(|_| members(value))?;
+    value.byte_below(8)?;
+    (0..2).try_for_each(|_| members(value))?;
+    value.list(|left| left.varints(2))?;
+    value.varints(4)?;
+    value.varints(usize::from(!value.0.is_empty()))
+}
+
+fn root_row(tag: u8, value: &mut Scan) -> Option<()> {
+    match tag {
+        b'm' => {
+            value.take(8)?;
+            value.bytes()?;
+            value.list(Scan::bytes)?;
+            value.list(Scan::bytes)?;
+            value.flag()?;
+            if value.flag()? {
+                value.take(8)?;
+            }
+        }
+        b'g' => keyspace_row(value)?,
+        b's' => drop((value.bytes()?, value.flag()?, value.flag()?)),
+        b'r' | b'n' => {}
+        // The text of a downgrade target, and the context of a configuration change (see `wire`).
+        b'v' | b'd' => value.0 = &[],
+        _ => return None,
+    }
+    Some(())
+}
+
+impl Directory {
+    fn read_store(&mut self, file: &[u8]) -> Result<(), String> {
+        let metas = [&file[..PAGE], &file[PAGE..2 * PAGE]];
+        for meta in metas {
+            let (format, page_bytes) = (Scan(&meta[8..]).fixed(4), Scan(&meta[12..]).fixed(4));
+            if !meta.starts_with(b"quorate\x01") || format != Some(4) || page_bytes != Some(4096) {
+                return Err(format!("store format {} in a meta page", format.unwrap_or_default()));
+            }
+            if meta[88..96].iter().chain(&meta[144..508]).chain(&meta[512..]).any(|byte| *byte != 0)
+            {
+                return Err("a new field in a meta page".to_string());
+            }
+        }
+        let meta = metas.into_iter().max_by_key(|meta| Scan(&meta[16..]).fixed(8)).expect("two");
+        free_space_map(file, &meta[120..144]).ok_or("an unknown page in the free-space map")?;
+        for (key, value, _) in leaves(file, &meta[96..120]).ok_or("an unknown catalogue page")? {
+            match (key, key.len(), value.len()) {
+                ([b'G', ..], 9, _) if group_meta(&mut Scan(value)).is_some() => {}
+                ([b'T', group @ .., kind], 10, 48) => {
+                    let group = u64::from_be_bytes(group.try_into().expect("eight bytes"));
+                    let tree = format!("tree kind {kind} of group {group}");
+                    for (key, value, live) in
+                        leaves(file, value).ok_or(format!("an unknown page in {tree}"))?
+                    {
+                        let unknown = || {
+                            format!(
+                                "the row {} = {} in {tree}",
+                                key.escape_ascii(),
+                                value.escape_ascii()
+                            )
+                        };
+                        self.read_row(group, *kind, key, &mut Scan(value)).ok_or_else(unknown)?;
+                        self.rows.insert((group, *kind, key.to_vec()), (value.to_vec(), live));
+                    }
+                }
+                _ => return Err(format!("the catalogue row {key:02x?} = {value:02x?}")),
+            }
+        }
+        Ok(())
+    }
+
+    fn read_row(&mut self, group: u64, kind: u8, key: &[u8], value: &mut Scan) -> Option<()> {
+        match (kind, key, key.len()) {
+            (1, _, 16) => record(value, false)?,
+            (BY_KEY | BY_KEY_BUFFER, _, _) => record(value, true)?,
+            (META, b"s", _) => {
+                require(value.varint()? == 1)?;
+                value.varints(7)?;
+                for _ in ["recent", "sampled"] {
+                    self.hashes
+                        .extend(value.list(|it| Some(((group, it.varint()?), it.varint()?)))?);
+                }
+            }
+            (META, b"l", _) => value.take(8).map(drop)?,
+            (META, [b'a', .., 1 | 2], 10) => {}
+            (META, [b'u', key @ ..], _) => auth_row(key, value)?,
+            // A lease, and a key that is attached to one.
+            (4, _, 8) => value.varints(3)?,
+            (5, _, 9..) => {}
+            (ROOT, [tag, ..], 9) if group == 1 => root_row(*tag, value)?,
+            _ => return None,
+        }
+        value.end()
+    }
+
+    fn read_segment(&mut self, file: &[u8]) -> Result<(), String> {
+        if !file.starts_with(b"QUORWAL\n\x01\0\0\0") {
+            return Err(format!("the header {}", file[..12].escape_ascii()));
+        }
+        let word = |at: usize| Scan(&file[at..]).fixed(8).expect("a whole word");
+        let (mut number, mut at) = (word(72), 88 + 56 * word(80) as usize);
+        // A recycled segment goes on with batches of lower numbers.
+        while file[at..].starts_with(b"BTCH") && word(at + 8) == number {
+            let mut records = Scan(&file[at + 24..]);
+            loop {
+                let offset = file.len() - records.0.len();
+                let unknown =
+                    || format!("a record of kind {} at offset {offset}", file[offset + 8]);
+                if self.read_record(&mut records).ok_or_else(unknown)? == 10 {
+                    break;
+                }
+            }
+            (number, at) = (number + 1, (file.len() - records.0.len()).next_multiple_of(8));
+        }
+        Ok(())
+    }
+
+    /// Returns the kind of the record.
+    fn read_record(&mut self, records: &mut Scan) -> Option<u64> {
+        let (length, _crc) = (records.fixed(4)?, records.fixed(4)?);
+        let (kind, group) = (records.fixed(1)?, records.fixed(8)?);
+        let mut payload = Scan(records.take(length as usize)?);
+        match (kind, length) {
+            (1, 24) | (4 | 8 | 9, 8) | (5 | 6, 16) | (7, 0) | (10, 4) => {}
+            (2 | 3, _) => {
+                let (first, _term, count) =
+                    (payload.fixed(8)?, payload.fixed(8)?, payload.fixed(4)?);
+                let mut table = Scan(payload.take(9 * count as usize)?);
+                for index in first..first + count {
+                    let (kind, length, _crc) =
+                        (table.byte_below(3)?, table.fixed(4)?, table.fixed(4)?);
+                    let data = Bytes::copy_from_slice(payload.take(length as usize)?);
+                    self.entries.insert((group, index), (kind as u8, data));
+                }
+                payload.end()?;
+            }
+            _ => return None,
+        }
+        Some(kind)
+    }
+}

@@ -1,0 +1,188 @@
+//! The bytes of every log command and peer message, per cluster version (tests/compat/wire/).
+
+use super::codec::{Value, complete, computed, decode, encode, hex};
+use super::{assert_none, lines_by_version, source};
+use bytes::Bytes;
+use quorate::multiraft::wire::NodeMessage;
+use quorate::transport::frame::Greeting;
+use quorate::transport::handshake::{Fingerprint, Refusal, Verdict};
+use quorate::types::NodeId;
+use quorate::types::version::ClusterVersion;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The types of `Value`. Whatever they contain is sent or logged too.
+const ROOTS: [&str; 8] = [
+    "Proposal",
+    "ConfChange",
+    "RootChange",
+    "MembershipChange",
+    "Message",
+    "NodeMessage",
+    "PeerFrame",
+    "Greeting",
+];
+/// Where those types are declared, below src/.
+const SOURCES: [&str; 5] =
+    ["types", "transport", "multiraft/wire.rs", "multiraft/change.rs", "node/membership.rs"];
+/// Sent as a number; a member reads one that it does not know as `Unhealthy`.
+const OPEN_ENDED: &str = "ApiError";
+/// Sent as `Refusal::NotMet`, which a test below checks.
+const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
+
+/// The cluster version that the code demands before it uses a value. Types without a
+/// `min_version()` cannot be held back, so they cannot get new variants until they have one.
+pub fn min_version(value: &Value) -> ClusterVersion {
+    match value {
+        Value::Proposal(proposal) => proposal.command.min_version(),
+        Value::Node(message) => NodeMessage::min_version(message),
+        _ => ClusterVersion::V1,
+    }
+}
+
+fn unhex(text: &str) -> Bytes {
+    let digits = text.trim_matches(['[', ']']);
+    let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal digits");
+    (0..digits.len()).step_by(2).map(byte).collect()
+}
+
+/// The lines that start with `kind`, split into the `N` fields after it.
+fn records<const N: usize>(kind: &str) -> Vec<(ClusterVersion, [String; N])> {
+    let record = |(version, line): (ClusterVersion, String)| {
+        let rest = line.strip_prefix(kind)?.strip_prefix(' ')?;
+        let fields: Vec<String> = rest.splitn(N, ' ').map(Into::into).collect();
+        Some((version, fields.try_into().unwrap_or_else(|_| panic!("malformed line: {line}"))))
+    };
+    let records: Vec<_> = lines_by_version("wire").into_iter().filter_map(record).collect();
+    assert!(!records.is_empty(), "no {kind} lines");
+    records
+}
+
+fn decoder_of(debug: &str) -> &str {
+    debug.split('(').next().unwrap_or_default()
+}
+
+#[test]
+fn recorded_bytes_keep_their_meaning_and_their_version() {
+    let mut problems = Vec::new();
+    for (version, [label, bytes, debug]) in records("sample") {
+        let variant = label.rsplit("::").next().unwrap_or_default();
+        assert!(debug.to_lowercase().contains(&variant.to_lowercase()), "no {label} in {debug}");
+        let Ok(value) = decode(decoder_of(&debug), &unhex(&bytes)) else {
+            problems.push(format!("{label}: {bytes} no longer decodes"));
+            continue;
+        };
+        if format!("{value:?}") != debug {
+            problems.push(format!("{label}: {bytes} was\n  {debug}\nand is now\n  {value:?}"));
+        }
+        if hex(&encode(&value)) != bytes {
+            problems
+                .push(format!("{label} was encoded as {bytes}, now as {}", hex(&encode(&value))));
+        }
+        if min_version(&value) != version {
+            let says = min_version(&value);
+            problems
+                .push(format!("{label} is recorded in version {version}, min_version() is {says}"));
+        }
+    }
+    assert_none(&problems, "An encoding never changes: add a variant under a new cluster version.");
+}
+
+/// The body of each struct and enum in `code`, with whether it is an enum.
+fn declarations(code: &str) -> BTreeMap<&str, (bool, &str)> {
+    let mut found = BTreeMap::new();
+    for (keyword, is_enum) in [("\npub struct ", false), ("\npub enum ", true)] {
+        for rest in code.split(keyword).skip(1) {
+            let (name, body) =
+                rest.split_at(rest.find(|c: char| !c.is_alphanumeric()).unwrap_or(0));
+            let first = body.lines().next().unwrap_or_default();
+            let body = if first.ends_with('{') {
+                body.split("\n}").next().unwrap_or_default()
+            } else {
+                first
+            };
+            found.insert(name, (is_enum, body));
+        }
+    }
+    found
+}
+
+/// `Enum::Variant` for every enum that `ROOTS` contain, as the source declares them.
+fn declared_variants() -> BTreeSet<String> {
+    let code: String = SOURCES.map(source).concat();
+    let declarations = declarations(&code);
+    let words = |text| str::split(text, |c: char| !c.is_alphanumeric());
+    let (mut pending, mut seen) = (ROOTS.to_vec(), BTreeSet::from([OPEN_ENDED]));
+    let mut variants = BTreeSet::new();
+    while let Some(name) = pending.pop() {
+        let Some(&(is_enum, body)) = declarations.get(name).filter(|_| seen.insert(name)) else {
+            continue;
+        };
+        for line in body.lines() {
+            // rustfmt indents variants, and nothing else that starts with a capital, by four spaces.
+            let variant = line
+                .strip_prefix("    ")
+                .filter(|it| is_enum && it.starts_with(char::is_uppercase));
+            let mut words = words(variant.unwrap_or(line));
+            if variant.is_some() {
+                variants.insert(format!("{name}::{}", words.next().unwrap_or_default()));
+            }
+            if !line.contains('"') {
+                pending.extend(words);
+            }
+        }
+    }
+    variants
+}
+
+#[test]
+fn every_variant_is_recorded_under_a_cluster_version() {
+    let labels = records("sample").into_iter().map(|(_, [label, _, _])| label);
+    let mut recorded: BTreeSet<String> = labels.filter(|label| label.contains("::")).collect();
+    recorded.insert(WITHOUT_ENCODING.to_string());
+    let declared = declared_variants();
+    let gone: Vec<String> = recorded.difference(&declared).cloned().collect();
+    assert_none(&gone, "These recorded variants were not found in SOURCES:");
+    let new: Vec<String> = declared.difference(&recorded).cloned().collect();
+    assert_none(
+        &new,
+        "Members of an earlier release cannot decode these variants. Make min_version() return an \
+         unreleased cluster version for each, and add a sample to its file in tests/compat/wire/:",
+    );
+}
+
+#[test]
+fn bytes_that_a_release_rejects_need_a_newer_cluster_version() {
+    let mut problems = Vec::new();
+    for (version, [decoder, prefix, accepted]) in records("next") {
+        let (prefix, accepted) = (unhex(&prefix), unhex(&accepted));
+        let rejected = (0..=u8::MAX).filter(|next| !accepted.contains(next));
+        let values = rejected.filter_map(|next| complete(&decoder, &prefix, next));
+        let ungated = values.filter(|value| min_version(value) <= version);
+        problems.extend(ungated.take(1).map(|value| format!("{} {value:?}", hex(&encode(&value)))));
+    }
+    assert_none(
+        &problems,
+        "A release cannot decode these values, but min_version() allows them in its cluster:",
+    );
+}
+
+#[test]
+fn proofs_and_checksums_are_computed_as_before() {
+    let computed: BTreeMap<_, _> = computed().into_iter().collect();
+    for (_, [name, result]) in records("computed") {
+        assert_eq!(computed[name.as_str()], result, "{name}");
+    }
+}
+
+#[test]
+fn an_initial_state_mismatch_is_sent_as_a_refusal_of_version_1() {
+    let is_it = |(_, [label, ..]): &(_, [String; 3])| label == "Refusal::NotMet";
+    let (_, [_, bytes, _]) = records("sample").into_iter().find(is_it).expect("a sample");
+    let Ok(Value::Greeting(Greeting::Reply(mut reply))) = decode("Greeting", &unhex(&bytes)) else {
+        panic!("the sample is a reply");
+    };
+    let id: NodeId = reply.hello.from;
+    let (local, remote) = (Fingerprint(1), Fingerprint(2));
+    reply.verdict = Verdict::Refuse(Refusal::InitialStateMismatch { id, local, remote });
+    assert_eq!(hex(&encode(&Value::Greeting(Greeting::Reply(reply)))), bytes);
+}
