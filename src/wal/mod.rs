@@ -128,8 +128,9 @@ pub use forward::LogSizes;
 #[cfg(any(test, feature = "inside"))]
 pub use harness::{fuzz_input, fuzz_recover};
 pub use recover::Scan;
+pub use segment::FORMAT;
 #[cfg(any(test, feature = "inside"))]
-pub use segment::{FORMAT, SegmentInfo};
+pub use segment::SegmentInfo;
 pub use space::WalSpace;
 pub use tail::TornTail;
 
