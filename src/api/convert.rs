@@ -53,7 +53,6 @@ pub fn range_from_proto(r: pb::RangeRequest) -> Result<RangeRequest, ApiError> {
     })
 }
 
-#[cfg(any(test, feature = "inside"))]
 pub fn range_to_proto(r: RangeRequest) -> pb::RangeRequest {
     pb::RangeRequest {
         key: r.range.key,
@@ -94,7 +93,6 @@ pub fn put_from_proto(r: pb::PutRequest) -> Result<PutRequest, ApiError> {
     })
 }
 
-#[cfg(any(test, feature = "inside"))]
 pub fn put_to_proto(r: PutRequest) -> pb::PutRequest {
     pb::PutRequest {
         key: r.key,
@@ -113,7 +111,6 @@ pub fn delete_from_proto(r: pb::DeleteRangeRequest) -> Result<DeleteRangeRequest
     Ok(DeleteRangeRequest { range: KeyRange { key: r.key, end: r.range_end }, prev_kv: r.prev_kv })
 }
 
-#[cfg(any(test, feature = "inside"))]
 pub fn delete_to_proto(r: DeleteRangeRequest) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: r.range.key, range_end: r.range.end, prev_kv: r.prev_kv }
 }
@@ -188,7 +185,6 @@ fn compare_from_proto(c: pb::Compare) -> Compare {
     Compare { range: KeyRange { key: c.key, end: c.range_end }, result, target }
 }
 
-#[cfg(any(test, feature = "inside"))]
 pub fn txn_to_proto(r: TxnRequest) -> pb::TxnRequest {
     let ops = |list: Vec<RequestOp>| list.into_iter().map(op_to_proto).collect();
     pb::TxnRequest {
@@ -198,7 +194,6 @@ pub fn txn_to_proto(r: TxnRequest) -> pb::TxnRequest {
     }
 }
 
-#[cfg(any(test, feature = "inside"))]
 fn op_to_proto(op: RequestOp) -> pb::RequestOp {
     use pb::request_op::Request;
     let request = match op {
@@ -210,7 +205,6 @@ fn op_to_proto(op: RequestOp) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-#[cfg(any(test, feature = "inside"))]
 fn compare_to_proto(c: Compare) -> pb::Compare {
     use pb::compare::TargetUnion;
     let (target, union) = match c.target {
@@ -264,7 +258,6 @@ pub fn key_value_to_proto(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-#[cfg(any(test, feature = "inside"))]
 pub fn key_value_from_proto(kv: mvccpb::KeyValue) -> KeyValue {
     KeyValue {
         key: kv.key,

@@ -9,7 +9,7 @@ use super::rpcs::{self, CODE_NAMES, Counters, RPCS, Rpc, RpcCounts};
 use super::timing;
 use crate::node::NodeHandle;
 use crate::node::handle::MemberStatus;
-use crate::node::metrics::{Page, Type};
+pub use crate::node::metrics::{Page, Type};
 use crate::node::readiness::Cause;
 use crate::node::slots::Figures;
 use crate::types::command::AlarmKind;

@@ -309,7 +309,6 @@ impl Store {
         (newest.map(Bytes::from), older.map(Bytes::from))
     }
     /// The second of `metas_of`, for all groups.
-    #[cfg(any(test, feature = "inside"))]
     pub fn older_group_metas(&self) -> BTreeMap<GroupId, Bytes> {
         let differing = self.0.state().older_metas.clone();
         let groups = self.group_metas().into_keys().chain(differing.into_keys());

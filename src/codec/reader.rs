@@ -29,7 +29,6 @@ impl<'a> Reader<'a> {
     }
 
     /// Bytes read so far.
-    #[cfg(any(test, feature = "inside"))]
     pub fn offset(&self) -> usize {
         self.at
     }

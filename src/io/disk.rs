@@ -20,7 +20,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// What a power failure may keep or drop as a unit.
-#[cfg(any(test, feature = "inside"))]
 pub const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

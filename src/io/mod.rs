@@ -32,7 +32,6 @@ pub mod tokio_backend;
 pub mod unsynced;
 
 pub use clock::{Clock, Mono, until};
-#[cfg(any(test, feature = "inside"))]
 pub use disk::SECTOR_BYTES;
 pub use disk::{Disk, DiskLock, File, OpenMode};
 pub use entropy::Entropy;

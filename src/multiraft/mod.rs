@@ -39,8 +39,9 @@ pub mod turn;
 mod unused;
 pub mod wire;
 
-pub use apply::Applier;
-pub use host::TrimPolicy;
+pub use apply::{AppliedBatch, AppliedEntry, Applier};
+pub use host::{Host, TrimPolicy};
 pub use root::RootState;
-pub use turn::ApplyJob;
+pub use snapshots::{Installer, SnapshotServer};
+pub use turn::{ApplyJob, BatchId, LogRead, SoftState, Turn, WalBatch};
 pub use wire::NodeMessage;

@@ -47,7 +47,6 @@ impl HashRing {
         self.sampled.clear();
     }
 
-    #[cfg(any(test, feature = "inside"))]
     pub fn at(&self, index: LogIndex) -> Option<u64> {
         let find = |ring: &VecDeque<(LogIndex, u64)>| {
             ring.binary_search_by_key(&index, |pair| pair.0).ok().map(|at| ring[at].1)
@@ -61,7 +60,6 @@ impl HashRing {
         self.sampled.range(first..).copied().collect()
     }
 
-    #[cfg(any(test, feature = "inside"))]
     pub fn pairs(&self) -> Vec<(LogIndex, u64)> {
         let mut pairs: Vec<_> = self.sampled.iter().chain(&self.recent).copied().collect();
         pairs.sort_unstable();

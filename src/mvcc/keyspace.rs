@@ -263,12 +263,10 @@ impl Keyspace {
         self.by_key.buffer_bytes = bytes;
     }
     /// The users and roles as applied so far.
-    #[cfg(any(test, feature = "inside"))]
     pub fn auth(&self) -> &Arc<AuthState> {
         &self.auth
     }
     /// The last applied entry and its term.
-    #[cfg(any(test, feature = "inside"))]
     pub fn applied(&self) -> (LogIndex, Term) {
         (self.state.applied, self.state.applied_term)
     }
@@ -278,12 +276,10 @@ impl Keyspace {
     }
     /// The running hash as it was right after the entry at `index`, if it is still remembered
     /// and that entry was a command of this keyspace.
-    #[cfg(any(test, feature = "inside"))]
     pub fn state_hash_at(&self, index: LogIndex) -> Option<u64> {
         self.state.hashes.at(index)
     }
     /// Remembered (index, hash) pairs, ascending: what a heartbeat may carry.
-    #[cfg(any(test, feature = "inside"))]
     pub fn state_hashes(&self) -> Vec<(LogIndex, u64)> {
         self.state.hashes.pairs()
     }

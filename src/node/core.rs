@@ -380,7 +380,6 @@ impl Core {
     pub fn config(&self) -> &CoreConfig {
         &self.config
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn root(&self) -> &Arc<RootState> {
         &self.root
     }
@@ -417,7 +416,6 @@ impl Core {
         entry.is_some_and(|entry| entry.leads() && entry.conf.members().len() > 1)
     }
     /// Requests not yet answered, reads apart.
-    #[cfg(any(test, feature = "inside"))]
     pub fn pending(&self) -> usize {
         self.requests.len()
     }

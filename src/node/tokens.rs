@@ -27,11 +27,9 @@ impl Tokens {
         Tokens { ttl_ms, held: BTreeMap::new(), ends: BTreeSet::new() }
     }
 
-    #[cfg(any(test, feature = "inside"))]
     pub fn len(&self) -> usize {
         self.held.len()
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }

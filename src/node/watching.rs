@@ -43,7 +43,6 @@ impl WatchRoom {
         }
     }
     /// Smaller bounds, for simulations: a stream's buffer, and the records of one pass.
-    #[cfg(any(test, feature = "inside"))]
     pub fn set_bounds(&mut self, buffer_bytes_max: usize, catch_up_records: usize) {
         self.hub.set_buffer_bytes_max(buffer_bytes_max);
         self.catch_up_records = catch_up_records;

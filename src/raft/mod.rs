@@ -453,11 +453,9 @@ impl Effects {
     pub fn iter(&self) -> std::slice::Iter<'_, Effect> {
         self.0.iter()
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn len(&self) -> usize {
         self.0.len()
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

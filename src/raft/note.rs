@@ -139,7 +139,6 @@ pub enum Note {
 
 impl Note {
     /// A short name for counters.
-    #[cfg(any(test, feature = "inside"))]
     pub fn name(&self) -> &'static str {
         match self {
             Note::Campaign { .. } => "Campaign",

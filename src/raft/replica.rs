@@ -732,7 +732,6 @@ impl Replica {
         }
     }
 
-    #[cfg(any(test, feature = "inside"))]
     pub fn id(&self) -> NodeId {
         self.common.id()
     }

@@ -54,7 +54,6 @@ pub struct PeerBook {
 }
 
 impl PeerBook {
-    #[cfg(any(test, feature = "inside"))]
     pub fn new() -> PeerBook {
         PeerBook::default()
     }

@@ -31,7 +31,7 @@
 //! it should come (`PeerBook::refused_by`). Against who reads or changes the streams of others, or
 //! sits at the address of a member that has never started, there is TLS.
 
-use super::book::PeerBook;
+pub use super::book::PeerBook;
 use crate::codec::varint::{put_bytes, put_strings, put_varint};
 use crate::codec::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;

@@ -348,7 +348,6 @@ impl Peers {
     }
 
     /// The addresses listened on, with the ports in use.
-    #[cfg(any(test, feature = "inside"))]
     pub fn local_addrs(&self) -> Vec<String> {
         lock(&self.inner.local_addrs).clone()
     }

@@ -30,6 +30,8 @@ pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 pub const REQUEST_BYTES_DEFAULT: usize = 1_572_864;
 /// What gRPC may receive beyond a request's bound (etcd adds the same).
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
+/// etcd's default for `--max-txn-ops`.
+pub const TXN_OPS_DEFAULT: usize = 128;
 /// Nesting of txns that decoding accepts: deeper ones are refused before they use the stack.
 pub const TXN_DEPTH_MAX: usize = 32;
 /// etcd's largest TTL, in seconds.

@@ -60,7 +60,6 @@ impl Prng {
     }
 
     /// True in `numerator` of `denominator` cases.
-    #[cfg(any(test, feature = "inside"))]
     pub fn chance(&mut self, numerator: u64, denominator: u64) -> bool {
         self.below(denominator) < numerator
     }

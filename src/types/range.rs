@@ -24,7 +24,6 @@ impl KeyRange {
     pub fn is_from_key(&self) -> bool {
         self.end.as_ref() == [0]
     }
-    #[cfg(any(test, feature = "inside"))]
     pub fn contains(&self, key: &[u8]) -> bool {
         if self.is_single() {
             return key == self.key.as_ref();

@@ -324,7 +324,6 @@ impl Wal {
     }
 
     /// Bytes that replay would have to read: what live segments hold, headers not counted.
-    #[cfg(any(test, feature = "inside"))]
     pub fn tail_bytes(&self) -> u64 {
         self.segments.iter().map(|s| s.end - s.start).sum()
     }

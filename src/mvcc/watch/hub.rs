@@ -302,13 +302,11 @@ impl Hub {
     }
 
     /// A smaller buffer per stream, for tests and simulations.
-    #[cfg(any(test, feature = "inside"))]
     pub fn set_buffer_bytes_max(&mut self, bytes: usize) {
         self.buffer_bytes_max = bytes;
     }
 
     /// The newest published revision.
-    #[cfg(any(test, feature = "inside"))]
     pub fn revision(&self) -> i64 {
         self.revision
     }

@@ -13,6 +13,10 @@ mod interfaces;
 #[allow(warnings, let_underscore_lock, clippy::all, reason = "generated, and only compiled")]
 #[path = "../../compat/interfaces/9d62c21.rs"]
 mod rust_api;
+#[rustfmt::skip]
+#[allow(warnings, clippy::all, reason = "generated, and only compiled")]
+#[path = "../../compat/interfaces/8451ed1.rs"]
+mod rust_api_restored;
 mod version1;
 mod wire;
 
