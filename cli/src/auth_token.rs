@@ -9,7 +9,16 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenOptions {
     Simple,
-    Jwt { method: String, private: Option<String>, public: Option<String>, ttl_ms: u64 },
+    /// The empty value: only client certificates identify users.
+    Disabled,
+    Jwt {
+        method: String,
+        private: Option<String>,
+        public: Option<String>,
+        ttl_ms: u64,
+        /// Options that are ignored with a warning, as in etcd.
+        unknown: Vec<String>,
+    },
 }
 
 const TTL_MS_DEFAULT: u64 = 5 * 60 * 1000;
@@ -30,21 +39,21 @@ impl TokenOptions {
         }
         match kind {
             "simple" => Ok(TokenOptions::Simple),
+            "" => Ok(TokenOptions::Disabled),
             "jwt" => {
-                let mut take = |key| given.remove(key).map(str::to_owned);
+                let mut take =
+                    |key| given.remove(key).filter(|it| !it.is_empty()).map(str::to_owned);
                 let method =
                     take("sign-method").ok_or_else(|| wrong("sign-method is missing".into()))?;
                 let (private, public) = (take("priv-key"), take("pub-key"));
                 let ttl_ms = match take("ttl") {
                     None => TTL_MS_DEFAULT,
                     Some(ttl) => millis(&ttl).filter(|ms| *ms > 0).ok_or_else(|| {
-                        wrong(format!("ttl={ttl} is no time: say 10m, 1h or 90s"))
+                        wrong(format!("ttl={ttl} is not a positive duration such as 10m or 90s"))
                     })?,
                 };
-                if let Some(key) = given.keys().next() {
-                    return Err(wrong(format!("{key} is not known")));
-                }
-                Ok(TokenOptions::Jwt { method, private, public, ttl_ms })
+                let unknown = given.into_keys().map(str::to_owned).collect();
+                Ok(TokenOptions::Jwt { method, private, public, ttl_ms, unknown })
             }
             other => Err(wrong(format!("{other} is not known: say simple or jwt"))),
         }
@@ -52,8 +61,15 @@ impl TokenOptions {
 
     /// Reads the keys.
     pub fn open(&self) -> Result<TokenKind, String> {
-        let TokenOptions::Jwt { method, private, public, ttl_ms } = self else {
-            return Ok(TokenKind::Simple);
+        let (method, private, public, ttl_ms) = match self {
+            TokenOptions::Simple => return Ok(TokenKind::Simple),
+            TokenOptions::Disabled => return Ok(TokenKind::Signed(Box::new(Jwt::disabled()))),
+            TokenOptions::Jwt { method, private, public, ttl_ms, unknown } => {
+                if !unknown.is_empty() {
+                    tracing::warn!(keys = ?unknown, "unknown JWT options");
+                }
+                (method, private, public, ttl_ms)
+            }
         };
         let read = |path: &Option<String>| {
             let read = |path: &String| {
@@ -82,6 +98,7 @@ mod tests {
                 private: Some("a.key".into()),
                 public: Some("a.pub".into()),
                 ttl_ms: 5_400_000,
+                unknown: Vec::new(),
             })
         );
     }
@@ -89,12 +106,11 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused_with_the_reason() {
         for (text, why) in [
-            ("", "is not known: say simple or jwt"),
+            ("other", "is not known: say simple or jwt"),
             ("jwt", "sign-method is missing"),
-            ("jwt,sign-method=HS256,ttl=5", "ttl=5 is no time"),
-            ("jwt,sign-method=HS256,ttl=0s", "ttl=0s is no time"),
+            ("jwt,sign-method=HS256,ttl=5", "ttl=5 is not a positive duration"),
+            ("jwt,sign-method=HS256,ttl=0s", "ttl=0s is not a positive duration"),
             ("jwt,sign-method=HS256,sign-method=HS256", "sign-method is given twice"),
-            ("jwt,sign-method=HS256,colour=red", "colour is not known"),
             ("jwt,RS256", "\"RS256\" is not key=value"),
         ] {
             let error = TokenOptions::parse(text).expect_err(text).to_string();

@@ -1,6 +1,8 @@
 //! Every port of the member, opened before anything is touched: a port in use or a certificate that
 //! is no use ends the start with nothing done, and who connects early waits.
 
+mod reverse_dns;
+
 use super::config::Config;
 use quorate::api::server::{self, Endpoint, OpenPort, ServerOptions, Serves};
 use quorate::io::sockets::SocketOptions;
@@ -112,8 +114,8 @@ fn side(
     let named = urls.iter().filter(|url| !url.scheme().is_unix() && !url.host().is_empty());
     let hosts: Vec<String> = named.map(|url| url.host().to_string()).collect();
     let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
-    let side = Side::open(&options, port)
-        .map_err(|error| format!("--{prefix}cert-file and its neighbours: {error}"))?;
+    let side = Side::open_with_reverse_dns(&options, port, Some(reverse_dns::names))
+        .map_err(|error| format!("--{prefix}cert-file and related flags: {error}"))?;
     tracing::info!(
         "cert-file" = ?options.cert_file,
         "trusted-ca-file" = ?options.trusted_ca_file,

@@ -4,10 +4,12 @@
 //! roles it was made; any member tells it by the key. Claims and methods are etcd's. Files are
 //! read by whoever starts the server.
 
+mod jws;
+
 use crate::types::ClusterId;
 use crate::types::auth::Caller;
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
-use serde_json::{Map, Value, json};
+use jws::Jws;
+use serde_json::{Value, json};
 
 /// How clients are told apart, as the operator wants it.
 pub struct AuthOptions {
@@ -30,10 +32,8 @@ impl Default for AuthOptions {
 
 /// Signs and checks tokens.
 pub struct Jwt {
-    method: Algorithm,
-    /// `None` where tokens are only checked: somebody else signs them.
-    signing: Option<EncodingKey>,
-    checking: DecodingKey,
+    /// `None` if tokens are disabled.
+    jws: Option<Jws>,
     ttl_ms: u64,
 }
 
@@ -45,42 +45,24 @@ pub type KeyError = String;
 
 impl Jwt {
     /// `method` is a JWT algorithm by name; keys are the contents of PEM files, or the secret
-    /// itself for the HS methods (then only `private` counts).
+    /// itself for the HS methods (then only `private` counts). A public key alone verifies tokens
+    /// that are signed elsewhere. With a private key, a trial token is signed and verified.
     pub fn new(
         method: &str,
         private: Option<&[u8]>,
         public: Option<&[u8]>,
         ttl_ms: u64,
     ) -> Result<Jwt, KeyError> {
-        let algorithm = method.parse::<Algorithm>().map_err(|_| match method {
-            "ES512" => "sign-method=ES512 is not available: use ES384".to_string(),
-            _ => format!("sign-method={method} is not known: say RS256, ES256, EdDSA, ..."),
-        })?;
-        type Reads<T> = fn(&[u8]) -> jsonwebtoken::errors::Result<T>;
-        let (sign, check): (Reads<EncodingKey>, Reads<DecodingKey>) = match algorithm {
-            Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512 => {
-                let secret = private.ok_or("priv-key is needed: the file with the secret")?;
-                return Ok(Jwt {
-                    method: algorithm,
-                    signing: Some(EncodingKey::from_secret(secret)),
-                    checking: DecodingKey::from_secret(secret),
-                    ttl_ms,
-                });
-            }
-            Algorithm::ES256 | Algorithm::ES384 => {
-                (EncodingKey::from_ec_pem, DecodingKey::from_ec_pem)
-            }
-            Algorithm::EdDSA => (EncodingKey::from_ed_pem, DecodingKey::from_ed_pem),
-            _ => (EncodingKey::from_rsa_pem, DecodingKey::from_rsa_pem),
-        };
-        let wrong = |which: &str, error| format!("{which} is no key for {method}: {error}");
-        let public = public.ok_or("pub-key is needed, to check tokens with")?;
-        Ok(Jwt {
-            method: algorithm,
-            signing: private.map(sign).transpose().map_err(|error| wrong("priv-key", error))?,
-            checking: check(public).map_err(|error| wrong("pub-key", error))?,
-            ttl_ms,
-        })
+        Ok(Jwt { jws: Some(Jws::new(method, private, public)?), ttl_ms })
+    }
+
+    /// Issues no token and accepts none, so that only client certificates identify users.
+    pub fn disabled() -> Jwt {
+        Jwt { jws: None, ttl_ms: 0 }
+    }
+
+    pub fn is_disabled(&self) -> bool {
+        self.jws.is_none()
     }
 
     /// A token for a user whose password was right. `None` where nothing is signed. Beside etcd's claims it
@@ -99,21 +81,21 @@ impl Jwt {
         if let Some(keyspace) = keyspace {
             claims[KEYSPACE] = format!("{:016x}", keyspace.0).into();
         }
-        jsonwebtoken::encode(&Header::new(self.method), &claims, self.signing.as_ref()?).ok()
+        self.jws.as_ref()?.sign(&claims)
     }
 
-    /// Whom a token stands for; `None` for one that is not ours, was changed, has run out, or is another
-    /// keyspace's.
+    /// Whom a token stands for; `None` for one that is not ours, was changed, has run out, is not
+    /// valid yet, or is another keyspace's.
     pub fn check(&self, token: &str, keyspace: Option<ClusterId>, now_ms: u64) -> Option<Caller> {
-        let mut rules = Validation::new(self.method);
-        rules.required_spec_claims.clear();
-        // Against the member's clock, below.
-        rules.validate_exp = false;
-        rules.validate_aud = false;
-        let token = jsonwebtoken::decode::<Map<String, Value>>(token, &self.checking, &rules);
-        let claims = token.ok()?.claims;
+        let claims = self.jws.as_ref()?.verify(token)?;
+        let now = now_ms as f64 / 1000.0;
         if let Some(end) = claims.get("exp")
-            && end.as_f64()? <= now_ms as f64 / 1000.0
+            && end.as_f64()? <= now
+        {
+            return None;
+        }
+        if let Some(start) = claims.get("nbf")
+            && start.as_f64()?.floor() > now
         {
             return None;
         }
@@ -126,9 +108,14 @@ impl Jwt {
         }
         Some(Caller {
             user: claims.get("username")?.as_str()?.to_owned(),
-            auth_revision: claims.get("revision")?.as_u64()?,
+            auth_revision: revision(claims.get("revision")?)?,
         })
     }
+}
+
+/// Signers in languages without integers write revisions such as `7.0`.
+fn revision(claim: &Value) -> Option<u64> {
+    claim.as_u64().or_else(|| claim.as_f64().filter(|it| *it >= 0.0).map(|it| it as u64))
 }
 
 #[cfg(test)]
@@ -170,8 +157,8 @@ mod tests {
             Jwt::new(method, private, public, 1).err().expect("refused")
         };
         assert!(error("none", None, None).contains("not known"));
-        assert!(error("RS256", None, None).contains("pub-key is needed"));
-        assert!(error("ES256", None, Some(b"no key")).contains("pub-key is no key for ES256"));
+        assert!(error("RS256", None, None).contains("priv-key or pub-key is needed"));
+        assert!(error("ES256", None, Some(b"no key")).contains("pub-key: no public key"));
         assert!(error("HS256", None, Some(b"x")).contains("priv-key is needed"));
     }
 

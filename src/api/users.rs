@@ -81,6 +81,9 @@ impl AuthService {
             }
             let token_prefix = match &self.options.tokens {
                 TokenKind::Simple => self.token_prefix(),
+                TokenKind::Signed(jwt) if jwt.is_disabled() => {
+                    return Err(ApiError::AuthFailed.into());
+                }
                 TokenKind::Signed(_) => String::new(),
             };
             let command = AuthCommand::Authenticate { user: name.to_owned(), token_prefix };

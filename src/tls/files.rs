@@ -10,19 +10,18 @@
 )]
 
 use super::TlsOptions;
-use super::certificate::{Shown, hex};
-use super::side::{InForce, Port};
-use rustls::RootCertStore;
+use super::certificate::Shown;
+use super::handshake::HandshakeKey;
+use super::keys::PrivateKey;
+use super::pem::Pem;
+use super::side::InForce;
+use super::x509::{self, Certificate};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use x509_cert::crl::CertificateList;
-use x509_cert::der::Decode as _;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 /// What the files hold.
 #[derive(Debug)]
@@ -31,16 +30,24 @@ pub struct Material {
     pub server: Option<Arc<CertifiedKey>>,
     /// Shown where this member connects.
     pub client: Option<Arc<CertifiedKey>>,
-    pub authorities: Arc<Authorities>,
+    /// The certificates of the trusted CA file, if there is one.
+    pub trusted: Option<Vec<Certificate>>,
+    /// The system's trust store. It is large and rarely needed, so it is read on first use.
+    system: OnceLock<Vec<Certificate>>,
     /// Serial numbers in hexadecimal, whoever issued them: as etcd reads a list.
     pub revoked: BTreeSet<String>,
 }
 
-#[derive(Debug)]
-pub struct Authorities {
-    pub roots: Arc<RootCertStore>,
-    /// As they stand in the file: a certificate that is its own authority is among them.
-    pub certificates: Vec<CertificateDer<'static>>,
+impl Material {
+    /// The certificates of the trusted CA file or, without one, of the system's trust store.
+    pub fn trusted(&self) -> &[Certificate] {
+        self.trusted.as_ref().unwrap_or_else(|| {
+            self.system.get_or_init(|| {
+                let all = rustls_native_certs::load_native_certs().certs;
+                all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
+            })
+        })
+    }
 }
 
 /// Size, time (seconds and nanoseconds) and inode of each file; `None` for one that is missing.
@@ -49,7 +56,6 @@ type Stamp = Vec<Option<(u64, i64, i64, u64)>>;
 #[derive(Debug)]
 pub struct Files {
     options: TlsOptions,
-    port: Port,
     provider: Arc<CryptoProvider>,
     state: Mutex<State>,
 }
@@ -64,15 +70,11 @@ struct State {
 
 impl Files {
     /// Reads all for the first time. The error names the file.
-    pub fn open(
-        options: &TlsOptions,
-        port: Port,
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Files, String> {
+    pub fn open(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Files, String> {
         let stamp = stamp(options);
-        let in_force = Arc::new(InForce::new(options, provider, read(options, port, provider)?)?);
+        let in_force = Arc::new(InForce::new(options, provider, read(options)?)?);
         let state = Mutex::new(State { stamp, in_force, bad: None });
-        Ok(Files { options: options.clone(), port, provider: provider.clone(), state })
+        Ok(Files { options: options.clone(), provider: provider.clone(), state })
     }
 
     /// What counts now.
@@ -83,11 +85,11 @@ impl Files {
         if stamp == state.stamp {
             return state.in_force.clone();
         }
-        let (options, port, provider) = (&self.options, self.port, &self.provider);
-        match read(options, port, provider).and_then(|read| InForce::new(options, provider, read)) {
+        let (options, provider) = (&self.options, &self.provider);
+        match read(options).and_then(|read| InForce::new(options, provider, read)) {
             Ok(in_force) => {
                 let pair = in_force.rules.material().server.as_ref();
-                let shown = pair.and_then(|pair| pair.cert.first()).map(Shown::read);
+                let shown = pair.and_then(|pair| pair.cert.first()).map(|der| Shown::read(der));
                 let shown = shown.unwrap_or_default();
                 tracing::info!(
                     subject = shown.subject,
@@ -130,14 +132,14 @@ fn stamp(options: &TlsOptions) -> Stamp {
     paths(options).into_iter().map(|path| path.and_then(one)).collect()
 }
 
-fn read(options: &TlsOptions, port: Port, provider: &CryptoProvider) -> Result<Material, String> {
-    let server = pair(options.cert_file.as_deref(), options.key_file.as_deref(), provider)?;
-    let client =
-        pair(options.client_cert_file.as_deref(), options.client_key_file.as_deref(), provider)?;
+fn read(options: &TlsOptions) -> Result<Material, String> {
+    let server = pair(options.cert_file.as_deref(), options.key_file.as_deref())?;
+    let client = pair(options.client_cert_file.as_deref(), options.client_key_file.as_deref())?;
     Ok(Material {
         client: client.or_else(|| server.clone()),
         server,
-        authorities: Arc::new(authorities(options, port)?),
+        trusted: options.trusted_ca_file.as_deref().map(trusted).transpose()?,
+        system: OnceLock::new(),
         revoked: options.crl_file.as_deref().map(revoked).transpose()?.unwrap_or_default(),
     })
 }
@@ -149,7 +151,6 @@ fn bytes(path: &Path) -> Result<Vec<u8>, String> {
 fn pair(
     certificate: Option<&Path>,
     key: Option<&Path>,
-    provider: &CryptoProvider,
 ) -> Result<Option<Arc<CertifiedKey>>, String> {
     let (certificate, key) = match (certificate, key) {
         (None, None) => return Ok(None),
@@ -161,51 +162,66 @@ fn pair(
             ));
         }
     };
-    let chain = certificates(certificate)?;
-    let secret = PrivateKeyDer::from_pem_slice(&bytes(key)?)
-        .map_err(|error| format!("{}: no private key: {error}", key.display()))?;
-    let pair = CertifiedKey::from_der(chain, secret, provider).map_err(|error| {
-        format!("{} and {} are no pair: {error}", certificate.display(), key.display())
-    })?;
-    Ok(Some(Arc::new(pair)))
-}
+    let pem = read_pem(certificate)?;
+    let chain = pem.blocks.iter().filter(|block| block.label == "CERTIFICATE");
+    let chain: Vec<_> = chain.map(|block| block.der.clone()).collect();
+    let leaf = chain.first().ok_or_else(|| pem.missing("certificate"));
+    let public = leaf.and_then(|der| Certificate::parse(der)?.public_key);
+    let public = public.map_err(in_file(certificate))?;
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes(path)?).collect();
-    let all = all.map_err(|error| format!("{}: {error}", path.display()))?;
-    if all.is_empty() {
-        return Err(format!("{}: no certificate in it", path.display()));
+    let pem = read_pem(key)?;
+    let is_key = |label: &str| label == "PRIVATE KEY" || label.ends_with(" PRIVATE KEY");
+    let block = pem.blocks.iter().find(|block| is_key(&block.label));
+    let private = block.ok_or_else(|| pem.missing("private key")).and_then(PrivateKey::from_block);
+    let private = private.map_err(in_file(key))?;
+    if *private.public() != public {
+        return Err(format!(
+            "the private key in {} ({}) does not match the first certificate in {} ({public})",
+            key.display(),
+            private.public(),
+            certificate.display()
+        ));
     }
-    Ok(all)
+    if let Some(bits @ ..2048) = public.rsa_bits() {
+        tracing::warn!("key-file" = %key.display(), bits, "RSA keys below 2048 bits are weak");
+    }
+    let chain = chain.into_iter().map(Into::into).collect();
+    Ok(Some(Arc::new(CertifiedKey::new(chain, Arc::new(HandshakeKey(Arc::new(private)))))))
 }
 
-/// Those of the file, or the machine's own where somebody must be verified without one.
-fn authorities(options: &TlsOptions, port: Port) -> Result<Authorities, String> {
-    let mut roots = RootCertStore::empty();
-    let Some(path) = &options.trusted_ca_file else {
-        if !options.auto && (options.client_cert_auth || port == Port::Peers) {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+/// Prefixes an error with the name of the file.
+fn in_file(path: &Path) -> impl Fn(String) -> String {
+    move |error| format!("{}: {error}", path.display())
+}
+
+fn read_pem(path: &Path) -> Result<Pem, String> {
+    let pem = Pem::parse(&bytes(path)?);
+    for label in pem.damaged.iter().filter(|_| !pem.blocks.is_empty()) {
+        tracing::warn!(file = %path.display(), label, "skipped a damaged PEM block");
+    }
+    Ok(pem)
+}
+
+/// As in etcd, a certificate is trusted whatever its label. Keys and other blocks are ignored.
+fn trusted(path: &Path) -> Result<Vec<Certificate>, String> {
+    let pem = read_pem(path)?;
+    let mut all = Vec::new();
+    for (index, block) in pem.blocks.iter().enumerate() {
+        match Certificate::parse(&block.der) {
+            Ok(certificate) => all.push(certificate),
+            Err(error) if block.label.ends_with("CERTIFICATE") => {
+                return Err(in_file(path)(format!("PEM block {}: {error}", index + 1)));
+            }
+            Err(_) => {}
         }
-        return Ok(Authorities { roots: Arc::new(roots), certificates: Vec::new() });
-    };
-    let certificates = certificates(path)?;
-    let (good, _) = roots.add_parsable_certificates(certificates.iter().cloned());
-    if good == 0 {
-        return Err(format!("{}: no certificate of an authority", path.display()));
     }
-    Ok(Authorities { roots: Arc::new(roots), certificates })
+    if all.is_empty() { Err(in_file(path)(pem.missing("certificate"))) } else { Ok(all) }
 }
 
-/// PEM or DER, as Go reads it; neither its signature nor its age is looked at.
+/// Reads a revocation list in PEM or DER form.
 fn revoked(path: &Path) -> Result<BTreeSet<String>, String> {
     let bytes = bytes(path)?;
-    let der = match CertificateRevocationListDer::from_pem_slice(&bytes) {
-        Ok(der) => der.to_vec(),
-        Err(_) => bytes,
-    };
-    let list = CertificateList::from_der(&der)
-        .map_err(|error: x509_cert::der::Error| format!("{}: {error}", path.display()))?;
-    let list: CertificateList = list;
-    let rows = list.tbs_cert_list.revoked_certificates.unwrap_or_default();
-    Ok(rows.iter().map(|row| hex(row.serial_number.as_bytes())).collect())
+    let pem = Pem::parse(&bytes);
+    let block = pem.blocks.iter().find(|block| block.label == "X509 CRL");
+    x509::revoked_serials(block.map_or(&bytes, |block| &block.der)).map_err(in_file(path))
 }

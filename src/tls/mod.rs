@@ -7,23 +7,29 @@
 //! that. Knows nothing of what is spoken over a connection, but how its first bytes tell a peer
 //! from a browser.
 //!
-//! Read first: `side` (handshakes), `verify` (who counts), `door` (plain or not), `net` (peers).
+//! Read first: `side` (handshakes), `verify` and `x509` (which certificates are accepted), `door`
+//! (plain or not), `net` (peers).
 
 mod certificate;
 pub mod door;
 mod files;
+mod handshake;
+pub(crate) mod keys;
 pub mod net;
 mod origin;
 mod own;
+pub(crate) mod pem;
 pub mod side;
 pub mod stream;
 pub mod suites;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod x509;
 
 pub use door::Door;
 pub use net::PeerNet;
+pub use origin::ReverseDns;
 pub use side::{Port, Side};
 pub use stream::Guest;
 

@@ -1,41 +1,80 @@
-//! Whether a peer's certificate covers the address it calls from: etcd's check of its names.
+//! etcd's check that a peer's certificate covers the address that the peer connects from.
 //!
-//! A certificate without names covers every address. An address in it counts as it is; names are
-//! looked up, the caller's address first, then each name without a wildcard.
+//! A certificate without names covers every address. Otherwise it must list the address, or a name
+//! that resolves to it, or match one of the address's reverse names. An address can have several:
+//! a Kubernetes pod has one for each headless Service that selects it.
 #![allow(clippy::disallowed_methods, reason = "names are looked up by the operating system")]
 
 use super::certificate::{Shown, Why};
+use crate::io::BoxFuture;
 use std::net::{IpAddr, ToSocketAddrs as _};
+use tokio::task::JoinSet;
 
-pub async fn check(shown: &Shown, from: IpAddr) -> Result<(), Why> {
+/// Returns all PTR records of an address, or none if the lookup fails. The C library returns only
+/// one, so the program supplies a DNS client.
+pub type ReverseDns = fn(IpAddr) -> BoxFuture<Vec<String>>;
+
+pub async fn check(shown: &Shown, from: IpAddr, dns: Option<ReverseDns>) -> Result<(), Why> {
     let is_covered = (shown.addresses.is_empty() && shown.dns_names.is_empty())
-        || shown.addresses.contains(&from);
-    if is_covered {
-        return Ok(());
-    }
-    let names = shown.dns_names.clone();
-    // The operating system's resolver blocks.
-    let found = !names.is_empty()
-        && tokio::task::spawn_blocking(move || is_host_of(&names, from)).await.unwrap_or(false);
-    if found {
-        return Ok(());
-    }
-    let addresses = shown.addresses.iter().map(ToString::to_string);
-    let covers = shown.dns_names.iter().cloned().chain(addresses).collect();
-    Err(Why::Name { wanted: from.to_string(), covers })
+        || shown.addresses.iter().any(|address| address.to_canonical() == from.to_canonical())
+        || (!shown.dns_names.is_empty() && resolves(&shown.dns_names, from, dns).await);
+    if is_covered { Ok(()) } else { Err(shown.not_valid_for(from.to_string())) }
 }
 
-fn is_host_of(names: &[String], from: IpAddr) -> bool {
-    let caller = dns_lookup::lookup_addr(&from).unwrap_or_default();
-    let caller = caller.strip_suffix('.').unwrap_or(&caller);
-    let is_caller = |name: &String| match name.strip_prefix('*') {
-        Some(domain) if domain.starts_with('.') => caller.ends_with(domain),
-        _ => name == caller,
-    };
-    names.iter().any(is_caller)
-        || names.iter().filter(|name| !name.starts_with("*.")).any(|name| {
-            (name.as_str(), 0)
-                .to_socket_addrs()
-                .is_ok_and(|mut all| all.any(|address| address.ip().to_canonical() == from))
+async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bool {
+    let hosts = tokio::task::spawn_blocking(|| std::fs::read("/etc/hosts").unwrap_or_default());
+    let listed = hosts_file_names(&String::from_utf8_lossy(&hosts.await.unwrap_or_default()), from);
+    if matches_any(names, &listed) {
+        return true;
+    }
+    // The lookups run concurrently, so that one that times out does not use up the handshake's time.
+    let mut lookups = JoinSet::new();
+    let owned = names.to_vec();
+    lookups.spawn_blocking(move || {
+        owned.iter().filter(|name| !name.starts_with("*.")).any(|name| {
+            let addresses = (name.as_str(), 0).to_socket_addrs();
+            addresses.is_ok_and(|mut all| all.any(|it| it.ip().to_canonical() == from))
         })
+    });
+    // As in Go, DNS is not asked about an address that the hosts file lists.
+    if listed.is_empty() {
+        let owned = names.to_vec();
+        // The C library may have further sources (nsswitch.conf).
+        lookups.spawn_blocking(move || {
+            dns_lookup::lookup_addr(&from).is_ok_and(|name| matches_any(&owned, &[name]))
+        });
+        if let Some(dns) = dns {
+            let owned = names.to_vec();
+            lookups.spawn(async move { matches_any(&owned, &dns(from).await) });
+        }
+    }
+    while let Some(found) = lookups.join_next().await {
+        if found.unwrap_or(false) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Every name and alias of the address, from all of its lines.
+fn hosts_file_names(text: &str, address: IpAddr) -> Vec<String> {
+    let mut names = Vec::new();
+    for line in text.lines() {
+        let mut fields = line.split('#').next().unwrap_or_default().split_whitespace();
+        let listed = fields.next().and_then(|it| it.split('%').next()?.parse::<IpAddr>().ok());
+        if listed.is_some_and(|listed| listed.to_canonical() == address) {
+            names.extend(fields.map(str::to_string));
+        }
+    }
+    names
+}
+
+/// Unlike in a server's certificate, a wildcard here stands for any number of labels.
+fn matches_any(names: &[String], reverse_names: &[String]) -> bool {
+    reverse_names.iter().map(|it| it.strip_suffix('.').unwrap_or(it)).any(|reverse| {
+        names.iter().any(|name| match name.strip_prefix('*') {
+            Some(domain) if domain.starts_with('.') => reverse.ends_with(domain),
+            _ => name == reverse,
+        })
+    })
 }

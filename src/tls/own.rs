@@ -6,12 +6,12 @@
     reason = "files that the operator may look at, beside the store's"
 )]
 
-use super::certificate::Shown;
+use super::pem::Pem;
+use super::x509::Certificate;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
 };
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::UnixTime;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -45,8 +45,10 @@ pub fn certificate(dir: &Path, hosts: &[String], years: u32) -> Result<(PathBuf,
 }
 
 fn is_good(path: &Path) -> bool {
-    CertificateDer::from_pem_file(path)
-        .is_ok_and(|der| Shown::read(&der).untimely(UnixTime::now()).is_none())
+    let pem = Pem::parse(&std::fs::read(path).unwrap_or_default());
+    let certificate = pem.blocks.first().and_then(|block| Certificate::parse(&block.der).ok());
+    let now = i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX);
+    certificate.is_some_and(|it| (it.not_before..=it.not_after).contains(&now))
 }
 
 /// Certificate and key, in PEM.

@@ -6,16 +6,18 @@ use super::TlsOptions;
 use super::certificate::{Shown, Why};
 use super::files::{Files, Material};
 use super::stream::{Ahead, Guest, Secure, Stream, as_go_says};
-use super::verify::{Refused, Rules, Witness};
-use super::{origin, suites};
+use super::verify::{Refused, Rules, Verifier};
+use super::x509::Usage;
+use super::{ReverseDns, origin, suites};
 use crate::io::Lines;
 use crate::io::sockets::{Origin, Socket};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
 use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, HandshakeKind, ServerConfig, SupportedProtocolVersion};
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -47,11 +49,11 @@ pub struct InForce {
 impl InForce {
     pub fn new(
         options: &TlsOptions,
-        provider: &Arc<CryptoProvider>,
+        _provider: &Arc<CryptoProvider>,
         material: Material,
     ) -> Result<InForce, String> {
         Ok(InForce {
-            rules: Arc::new(Rules::new(options, provider, Arc::new(material))?),
+            rules: Arc::new(Rules::new(options, material)),
             // Without them every connection is a full handshake.
             tickets: ring::Ticketer::new().ok(),
             sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
@@ -67,11 +69,22 @@ pub struct Side {
     versions: Vec<&'static SupportedProtocolVersion>,
     files: Files,
     lines: Lines,
+    reverse_dns: Option<ReverseDns>,
 }
 
 impl Side {
     /// Reads the certificates. The error is one line that names the file or the flag.
     pub fn open(options: &TlsOptions, port: Port) -> Result<Arc<Side>, String> {
+        Side::open_with_reverse_dns(options, port, None)
+    }
+
+    /// Like `open`. `reverse_dns` lets the check of a peer's address try all of its DNS names
+    /// instead of the one that the C library returns.
+    pub fn open_with_reverse_dns(
+        options: &TlsOptions,
+        port: Port,
+        reverse_dns: Option<ReverseDns>,
+    ) -> Result<Arc<Side>, String> {
         let versions = suites::versions(options)?;
         let provider = suites::provider(options)?;
         if !options.allowed_cns.is_empty() && !options.allowed_hostnames.is_empty() {
@@ -80,16 +93,24 @@ impl Side {
                 options.allowed_cns, options.allowed_hostnames
             ));
         }
-        let files = Files::open(options, port, &provider)?;
+        if options.auto && options.client_cert_auth && options.trusted_ca_file.is_none() {
+            let prefix = if port == Port::Peers { "peer-" } else { "" };
+            return Err(format!(
+                "--{prefix}client-cert-auth cannot verify the self-signed certificates of \
+                 --{prefix}auto-tls: set --{prefix}trusted-ca-file or remove one of the two flags"
+            ));
+        }
+        let files = Files::open(options, &provider)?;
+        let lines = Lines::default();
         let options = options.clone();
-        Ok(Arc::new(Side { port, options, provider, versions, files, lines: Lines::default() }))
+        Ok(Arc::new(Side { port, options, provider, versions, files, lines, reverse_dns }))
     }
 
     /// The server's half of a handshake. Whoever is refused is told, and so is the log.
     pub async fn accept(&self, socket: Ahead<Socket>, from: Origin) -> Option<Guest> {
         let in_force = self.files.current();
-        let witness = Witness::new(in_force.rules.clone());
-        let config = match self.server_config(&in_force, witness.clone()) {
+        let verifier = Verifier::new(in_force.rules.clone(), "");
+        let config = match self.server_config(&in_force, verifier.clone()) {
             Ok(config) => TlsAcceptor::from(Arc::new(config)),
             Err(error) => {
                 self.reject(from, &Shown::default(), &error);
@@ -99,8 +120,8 @@ impl Side {
         let stream = match config.accept(socket).into_fallible().await {
             Ok(stream) => stream,
             Err((error, socket)) => {
-                match witness.refused() {
-                    Some(Refused { shown, why }) => self.reject(from, &shown, &why.to_string()),
+                match verifier.refused() {
+                    Some(Refused { shown, why }) => self.reject(from, shown, &why.to_string()),
                     // Somebody looked whether the port is open.
                     None if error.kind() == io::ErrorKind::UnexpectedEof => {}
                     None => self.reject(from, &Shown::default(), &in_words(error)),
@@ -111,17 +132,23 @@ impl Side {
         };
         let (_, session) = stream.get_ref();
         let server_name = session.server_name().map(str::to_string);
-        let chain = session.peer_certificates().unwrap_or_default();
-        let mut verdict = match session.handshake_kind() {
-            Some(HandshakeKind::Resumed) => in_force.rules.judge(chain, UnixTime::now()),
-            _ => Ok(()),
+        let leaf = match verifier.leaf() {
+            Some(leaf) => Ok(Some(leaf.clone())),
+            // A resumed session: its chain may have expired since the first handshake.
+            None if in_force.rules.requires_client_certificate() => {
+                let chain = session.peer_certificates().unwrap_or_default();
+                let chain: Vec<&[u8]> = chain.iter().map(AsRef::as_ref).collect();
+                in_force.rules.check(&chain, Usage::Client, UnixTime::now()).map(Some)
+            }
+            None => Ok(None),
         };
-        let shown = chain.first().map(Shown::read);
+        let shown = leaf.as_ref().ok().and_then(Option::as_deref).map(Shown::of);
+        let mut verdict = leaf.map(drop);
         if self.port == Port::Peers
             && !self.options.skip_client_san_verification
             && let (Ok(()), Some(shown), Some(ip)) = (&verdict, &shown, from.ip())
         {
-            let covered = origin::check(shown, ip).await;
+            let covered = origin::check(shown, ip, self.reverse_dns).await;
             verdict = covered.map_err(|why| Box::new(Refused { shown: shown.clone(), why }));
         }
         if let Err(refused) = verdict {
@@ -139,14 +166,14 @@ impl Side {
     fn server_config(
         &self,
         force: &InForce,
-        witness: Arc<Witness>,
+        verifier: Arc<Verifier>,
     ) -> Result<ServerConfig, String> {
         let pair = force.rules.material().server.clone();
         let pair = pair.ok_or("tls: this port has no certificate")?;
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.versions)
             .map_err(|error| format!("tls: {error}"))?
-            .with_client_cert_verifier(witness)
+            .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         config.session_storage = force.sessions.clone();
@@ -159,13 +186,17 @@ impl Side {
     /// The dialer's half. `host` is what the other end's certificate must cover.
     pub async fn dial(&self, socket: Socket, host: &str) -> io::Result<Stream> {
         let in_force = self.files.current();
-        let witness = Witness::new(in_force.rules.clone());
-        let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
+        // The zone of an IPv6 address is not part of any certificate.
+        let host = host.split('%').next().unwrap_or(host);
+        let verifier = Verifier::new(in_force.rules.clone(), host);
+        // The name is only for SNI. With an address, rustls sends none.
+        let name = ServerName::try_from(host.to_string());
+        let name = name.unwrap_or_else(|_| Ipv4Addr::UNSPECIFIED.into());
         let builder = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.versions)
             .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(witness.clone());
+            .with_custom_certificate_verifier(verifier.clone());
         let mut config = match &in_force.rules.material().client {
             Some(pair) => {
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.clone())))
@@ -183,7 +214,7 @@ impl Side {
             }
             Err(error) => error,
         };
-        let Some(Refused { shown, why }) = witness.refused() else {
+        let Some(Refused { shown, why }) = verifier.refused() else {
             return Err(as_go_says(error));
         };
         let why = why.to_string();
@@ -235,8 +266,7 @@ fn in_words(error: io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
         Some(rustls::Error::NoCertificatesPresented) => Why::NoneShown.to_string(),
-        Some(rustls::Error::AlertReceived(_)) | None => as_go_says(error).to_string(),
-        Some(other) => format!("tls: {other}"),
+        _ => as_go_says(error).to_string(),
     }
 }
 

@@ -1,12 +1,16 @@
 //! Versions and cipher suites by the names that etcd takes: Go's.
 
 use super::TlsOptions;
+use super::handshake::Secp521r1;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
 use std::sync::Arc;
 
-/// What Go knows and rustls refuses to speak: without forward secrecy, or with CBC.
-const WEAK: [&str; 13] = [
+/// What Go knows and rustls refuses to speak: without forward secrecy, or with CBC or RC4.
+const WEAK: [&str; 16] = [
+    "TLS_RSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA",
     "TLS_RSA_WITH_AES_256_CBC_SHA",
@@ -49,6 +53,7 @@ pub fn versions(options: &TlsOptions) -> Result<Vec<&'static SupportedProtocolVe
 pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
     #[expect(deprecated, reason = "warns of what it lacks: key exchange after quantum computers")]
     let mut provider = ring::default_provider();
+    provider.kx_groups.push(&Secp521r1);
     if options.cipher_suites.is_empty() {
         return Ok(Arc::new(provider));
     }
@@ -66,10 +71,13 @@ pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
     }
     let is_new = |suite: &SupportedCipherSuite| suite.version().version == ProtocolVersion::TLSv1_3;
     if chosen.iter().all(is_new) {
-        return Err(format!(
-            "--cipher-suites={}: none of them is safe to use with TLS1.2",
-            options.cipher_suites.join(",")
-        ));
+        let names = options.cipher_suites.join(",");
+        if options.max_version == "TLS1.2" {
+            return Err(format!(
+                "--cipher-suites={names}: none of them is safe to use with TLS1.2"
+            ));
+        }
+        tracing::warn!(suites = names, "no usable TLS 1.2 cipher suite; only TLS 1.3 is offered");
     }
     let others =
         provider.cipher_suites.iter().filter(|suite| is_new(suite) && !chosen.contains(suite));
@@ -106,7 +114,9 @@ mod tests {
         {
             assert_eq!(with(&[name]).expect(name).len(), 4);
         }
-        assert!(with(&["TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err().contains("none of them"));
+        for name in ["TLS_RSA_WITH_AES_128_CBC_SHA", "TLS_AES_128_GCM_SHA256"] {
+            assert!(with(&[name]).expect(name).iter().all(|suite| suite.starts_with("TLS13_")));
+        }
         assert!(with(&["NONSENSE"]).unwrap_err().contains("unexpected TLS cipher suite"));
     }
 

@@ -1,21 +1,28 @@
-//! Whether a certificate counts, for one connection: rustls finds the chain, the rest is etcd's.
+//! Decides whether the certificate of the other end is accepted.
 //!
-//! What differs from rustls's own verifiers: a certificate that stands in the file of the
-//! authorities itself counts (as in Go; operators trust single self-signed ones so), names that
-//! the operator allows are looked at, revoked serial numbers are refused, and whoever is refused is
-//! kept for the log.
+//! `x509` verifies the chain. On top of that come etcd's own checks, revoked serial numbers and
+//! allowed names. A refusal is kept for the log, because rustls reports only the kind of error.
 
-use super::TlsOptions;
-use super::certificate::{Shown, Why, is_for};
+use super::certificate::{Shown, Why};
 use super::files::Material;
-use rustls::client::WebPkiServerVerifier;
+use super::x509::{Certificate, Usage, chain};
+use super::{TlsOptions, handshake};
+use ring::digest;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
-use std::sync::{Arc, Mutex, PoisonError};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, ProtocolVersion,
+    SignatureScheme,
+};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+/// Go's limit for the keys in a presented chain, which cost time before anything is proven.
+const PRESENTED_RSA_BITS_MAX: usize = 8192;
+/// The cache of accepted chains is emptied when it has this many entries.
+const ACCEPTED_MAX: usize = 1024;
 
 /// A certificate that was refused, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,162 +31,182 @@ pub struct Refused {
     pub why: Why,
 }
 
+impl Refused {
+    fn new(leaf: Option<&Certificate>, why: Why) -> Box<Refused> {
+        Box::new(Refused { shown: leaf.map(Shown::of).unwrap_or_default(), why })
+    }
+}
+
+#[derive(Debug)]
+struct Accepted {
+    leaf: Arc<Certificate>,
+    /// The period in which every certificate of the path is valid.
+    period: RangeInclusive<i64>,
+}
+
 /// What a chain is checked with: the same for every connection until files change.
 #[derive(Debug)]
 pub struct Rules {
     options: TlsOptions,
-    provider: Arc<CryptoProvider>,
-    material: Arc<Material>,
-    /// `None` where certificates are not asked for.
-    clients: Option<Arc<dyn ClientCertVerifier>>,
-    /// `None` without any authority.
-    servers: Option<Arc<WebPkiServerVerifier>>,
+    material: Material,
+    /// The subjects of the trusted CAs, which help a client to choose its certificate.
+    hints: Vec<DistinguishedName>,
+    /// By the hash of role and chain. It lets a resumed session be checked in full at little cost.
+    accepted: Mutex<BTreeMap<Vec<u8>, Accepted>>,
 }
 
 impl Rules {
-    pub fn new(
-        options: &TlsOptions,
-        provider: &Arc<CryptoProvider>,
-        material: Arc<Material>,
-    ) -> Result<Rules, String> {
-        let roots = &material.authorities.roots;
-        let asked = options.client_cert_auth || options.trusted_ca_file.is_some();
-        let clients = asked.then(|| {
-            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
-                .build()
-                .map_err(|error| format!("cannot verify clients' certificates: {error}"))
-        });
-        let servers = (!roots.is_empty()).then(|| {
-            WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
-                .build()
-                .map_err(|error| format!("cannot verify servers' certificates: {error}"))
-        });
-        Ok(Rules {
-            options: options.clone(),
-            provider: provider.clone(),
-            clients: clients.transpose()?,
-            servers: servers.transpose()?,
-            material,
-        })
+    pub fn new(options: &TlsOptions, material: Material) -> Rules {
+        let trusted = material.trusted.iter().flatten();
+        let hints = trusted.map(|it| it.subject.der.clone().into()).collect();
+        Rules { options: options.clone(), material, hints, accepted: Mutex::default() }
     }
 
     pub fn material(&self) -> &Material {
         &self.material
     }
 
-    /// The checks that rustls does not know. For a resumed session, which shows no certificate
-    /// again, they are all there is.
-    pub fn judge(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Box<Refused>> {
-        let Some(first) = chain.first() else {
-            return match self.clients.is_some() {
-                true => Err(Box::new(Refused { shown: Shown::default(), why: Why::NoneShown })),
-                false => Ok(()),
-            };
-        };
-        let shown = Shown::read(first);
-        let revoked = &self.material.revoked;
-        let options = &self.options;
-        let why = if let Some(why) = shown.untimely(now) {
-            why
-        } else if !revoked.is_empty()
-            && chain.iter().any(|one| revoked.contains(&Shown::read(one).serial))
-        {
-            Why::Revoked
-        } else if (options.allowed_cns.is_empty()
-            || options.allowed_cns.contains(&shown.common_name))
-            && (options.allowed_hostnames.is_empty()
-                || options.allowed_hostnames.iter().any(|name| is_for(first, name)))
-        {
-            return Ok(());
-        } else {
-            Why::NotAllowed
-        };
-        Err(Box::new(Refused { shown, why }))
+    pub fn requires_client_certificate(&self) -> bool {
+        self.options.client_cert_auth || self.options.trusted_ca_file.is_some()
+    }
+
+    /// Checks a presented chain, leaf first, and returns the leaf.
+    pub fn check(
+        &self,
+        presented: &[&[u8]],
+        usage: Usage,
+        now: UnixTime,
+    ) -> Result<Arc<Certificate>, Box<Refused>> {
+        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let mut hash = digest::Context::new(&digest::SHA256);
+        hash.update(&[usage as u8]);
+        for der in presented {
+            hash.update(&der.len().to_le_bytes());
+            hash.update(der);
+        }
+        let key = hash.finish().as_ref().to_vec();
+        let cache = || self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = cache().get(&key).filter(|known| known.period.contains(&now)) {
+            return Ok(known.leaf.clone());
+        }
+
+        let first = presented.first().ok_or_else(|| Refused::new(None, Why::NoneShown))?;
+        let leaf = Certificate::parse(first).map_err(|it| Refused::new(None, Why::Invalid(it)))?;
+        let period = self.verify(&leaf, &presented[1..], usage, now);
+        let period = period.map_err(|why| Refused::new(Some(&leaf), why))?;
+        let leaf = Arc::new(leaf);
+        let mut cache = cache();
+        if cache.len() >= ACCEPTED_MAX {
+            cache.clear();
+        }
+        cache.insert(key, Accepted { leaf: leaf.clone(), period });
+        Ok(leaf)
+    }
+
+    fn verify(
+        &self,
+        leaf: &Certificate,
+        rest: &[&[u8]],
+        usage: Usage,
+        now: i64,
+    ) -> Result<RangeInclusive<i64>, Why> {
+        let rest: Result<Vec<_>, _> = rest.iter().map(|der| Certificate::parse(der)).collect();
+        let rest = rest.map_err(|error| Why::Invalid(format!("its chain has a {error}")))?;
+        let presented = || std::iter::once(leaf).chain(&rest);
+        leaf.public_key.as_ref().map_err(|error| Why::Invalid(error.clone()))?;
+        let largest = presented().filter_map(|it| it.public_key.as_ref().ok()?.rsa_bits()).max();
+        if let Some(bits) = largest.filter(|bits| *bits > PRESENTED_RSA_BITS_MAX) {
+            return Err(Why::Invalid(format!(
+                "its chain has an RSA key of {bits} bits; the maximum is {PRESENTED_RSA_BITS_MAX}"
+            )));
+        }
+        let period = chain::verify(leaf, &rest, self.material.trusted(), usage, now)?;
+        if presented().any(|it| self.material.revoked.contains(&it.serial)) {
+            return Err(Why::Revoked);
+        }
+        let (names, hosts) = (&self.options.allowed_cns, &self.options.allowed_hostnames);
+        let is_allowed = (names.is_empty() || names.contains(&leaf.subject.common_name))
+            && (hosts.is_empty() || hosts.iter().any(|host| leaf.is_valid_for(host)));
+        if is_allowed { Ok(period) } else { Err(Why::NotAllowed) }
     }
 }
 
 /// The verifier of one connection, of either end.
 #[derive(Debug)]
-pub struct Witness {
+pub struct Verifier {
     rules: Arc<Rules>,
-    refused: Mutex<Option<Refused>>,
+    /// The host that was dialed; empty on the accepting end. rustls's `ServerName` cannot hold
+    /// every name that Go matches.
+    host: String,
+    leaf: OnceLock<Arc<Certificate>>,
+    refused: OnceLock<Box<Refused>>,
 }
 
-impl Witness {
-    pub fn new(rules: Arc<Rules>) -> Arc<Witness> {
-        Arc::new(Witness { rules, refused: Mutex::default() })
+impl Verifier {
+    pub fn new(rules: Arc<Rules>, host: &str) -> Arc<Verifier> {
+        let host = host.to_string();
+        Arc::new(Verifier { rules, host, leaf: OnceLock::new(), refused: OnceLock::new() })
     }
 
-    /// Who was refused, if the handshake failed for that.
-    pub fn refused(&self) -> Option<Refused> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner).take()
+    /// The certificate that was accepted in a full handshake.
+    pub fn leaf(&self) -> Option<&Arc<Certificate>> {
+        self.leaf.get()
     }
 
-    fn refuse(&self, refused: Refused, error: Error) -> Error {
-        *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = Some(refused);
-        error
+    /// The refusal, if the handshake failed because of the other end's certificate.
+    pub fn refused(&self) -> Option<&Refused> {
+        self.refused.get().map(|refused| &**refused)
     }
 
-    /// `chained` is what rustls found of the chain.
-    fn conclude(
+    /// Records the verdict. The error selects the alert that the other end receives.
+    fn record(&self, verdict: Result<Arc<Certificate>, Box<Refused>>) -> Result<(), Error> {
+        let refused = match verdict {
+            Ok(leaf) => {
+                self.leaf.get_or_init(|| leaf);
+                return Ok(());
+            }
+            Err(refused) => self.refused.get_or_init(|| refused),
+        };
+        Err(Error::from(match refused.why {
+            Why::Revoked => CertificateError::Revoked,
+            Why::Expired { .. } | Why::NotYet { .. } => CertificateError::Expired,
+            Why::UnknownAuthority | Why::OtherKey { .. } | Why::Issuer { .. } => {
+                CertificateError::UnknownIssuer
+            }
+            // "bad certificate", which is what Go sends.
+            _ => CertificateError::NotValidForName,
+        }))
+    }
+
+    fn verify_signature(
         &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        wanted: Option<&ServerName<'_>>,
-        now: UnixTime,
-        chained: Result<(), Error>,
-    ) -> Result<(), Error> {
-        if let Err(error) = chained {
-            let shown = Shown::read(end_entity);
-            let why = why(&shown, wanted, &error);
-            let covered = wanted.is_none_or(|name| is_for(end_entity, &name.to_str()));
-            let trusted = &self.rules.material.authorities.certificates;
-            let itself = trusted.iter().any(|one| one.as_ref() == end_entity.as_ref());
-            if !itself || !covered || shown.untimely(now).is_some() {
-                return Err(self.refuse(Refused { shown, why }, error));
-            }
-        }
-        let chain: Vec<CertificateDer<'_>> =
-            std::iter::once(end_entity).chain(intermediates).cloned().collect();
-        self.rules.judge(&chain, now).map_err(|refused| {
-            let error = match refused.why {
-                Why::Revoked => CertificateError::Revoked,
-                Why::Expired { .. } | Why::NotYet { .. } => CertificateError::Expired,
-                // "bad certificate" is what Go tells the other end.
-                _ => CertificateError::NotValidForName,
-            };
-            self.refuse(*refused, error.into())
-        })
+        version: ProtocolVersion,
+        message: &[u8],
+        certificate: &[u8],
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        // rustls has the chain verified before it asks for this.
+        let leaf = self.leaf().filter(|leaf| leaf.der == certificate);
+        let leaf = leaf.ok_or(CertificateError::ApplicationVerificationFailure)?;
+        let key = leaf.public_key.as_ref().map_err(|_| CertificateError::BadEncoding)?;
+        handshake::verify(version, key, message, signed).inspect_err(|_| {
+            let why = Why::Invalid("the handshake is not signed with its key".to_string());
+            self.refused.get_or_init(|| Refused::new(Some(leaf), why));
+        })?;
+        Ok(HandshakeSignatureValid::assertion())
     }
 }
 
-fn why(shown: &Shown, wanted: Option<&ServerName<'_>>, error: &Error) -> Why {
-    let Error::InvalidCertificate(error) = error else { return Why::Other(error.to_string()) };
-    match error {
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            Why::Expired { since: shown.not_after }
-        }
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            Why::NotYet { until: shown.not_before }
-        }
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => Why::UnknownAuthority,
-        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            let addresses = shown.addresses.iter().map(ToString::to_string);
-            Why::Name {
-                wanted: wanted.map_or(String::new(), |name| name.to_str().into_owned()),
-                covers: shown.dns_names.iter().cloned().chain(addresses).collect(),
-            }
-        }
-        other => Why::Other(format!("tls: {other}")),
-    }
+fn presented<'a>(leaf: &'a CertificateDer<'_>, rest: &'a [CertificateDer<'_>]) -> Vec<&'a [u8]> {
+    std::iter::once(leaf.as_ref()).chain(rest.iter().map(AsRef::as_ref)).collect()
 }
 
-impl ClientCertVerifier for Witness {
+impl ClientCertVerifier for Verifier {
     fn offer_client_auth(&self) -> bool {
-        self.rules.clients.is_some()
+        self.rules.requires_client_certificate()
     }
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.rules.clients.as_ref().map_or(&[], |inner| inner.root_hint_subjects())
+        &self.rules.hints
     }
     fn verify_client_cert(
         &self,
@@ -187,10 +214,7 @@ impl ClientCertVerifier for Witness {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let inner = self.rules.clients.as_ref();
-        let inner = inner.expect("rustls asks only for what was offered");
-        let chained = inner.verify_client_cert(end_entity, intermediates, now).map(drop);
-        self.conclude(end_entity, intermediates, None, now, chained)?;
+        self.record(self.rules.check(&presented(end_entity, intermediates), Usage::Client, now))?;
         Ok(ClientCertVerified::assertion())
     }
     fn verify_tls12_signature(
@@ -199,8 +223,7 @@ impl ClientCertVerifier for Witness {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.rules.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, dss, algorithms)
+        self.verify_signature(ProtocolVersion::TLSv1_2, message, cert, dss)
     }
     fn verify_tls13_signature(
         &self,
@@ -208,34 +231,39 @@ impl ClientCertVerifier for Witness {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.rules.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, algorithms)
+        self.verify_signature(ProtocolVersion::TLSv1_3, message, cert, dss)
     }
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.rules.provider.signature_verification_algorithms.supported_schemes()
+        handshake::schemes()
     }
 }
 
-impl ServerCertVerifier for Witness {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // Members that made their certificates themselves take each other's as they are.
-        if self.rules.options.auto {
-            return Ok(ServerCertVerified::assertion());
-        }
-        let chained = match &self.rules.servers {
-            None => Err(CertificateError::UnknownIssuer.into()),
-            Some(inner) => inner
-                .verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
-                .map(drop),
+        let verdict = if self.rules.options.auto {
+            // Self-signed certificates of other members cannot be verified.
+            let leaf = Certificate::parse(end_entity);
+            let usable = leaf.and_then(|leaf| leaf.public_key.clone().map(|_| Arc::new(leaf)));
+            usable.map_err(|error| Refused::new(None, Why::Invalid(error)))
+        } else {
+            let checked =
+                self.rules.check(&presented(end_entity, intermediates), Usage::Server, now);
+            checked.and_then(|leaf| match leaf.is_valid_for(&self.host) {
+                true => Ok(leaf),
+                false => {
+                    let why = Shown::of(&leaf).not_valid_for(self.host.clone());
+                    Err(Refused::new(Some(&leaf), why))
+                }
+            })
         };
-        self.conclude(end_entity, intermediates, Some(name), now, chained)?;
+        self.record(verdict)?;
         Ok(ServerCertVerified::assertion())
     }
     fn verify_tls12_signature(
@@ -244,7 +272,7 @@ impl ServerCertVerifier for Witness {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ClientCertVerifier::verify_tls12_signature(self, message, cert, dss)
+        self.verify_signature(ProtocolVersion::TLSv1_2, message, cert, dss)
     }
     fn verify_tls13_signature(
         &self,
@@ -252,9 +280,9 @@ impl ServerCertVerifier for Witness {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ClientCertVerifier::verify_tls13_signature(self, message, cert, dss)
+        self.verify_signature(ProtocolVersion::TLSv1_3, message, cert, dss)
     }
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ClientCertVerifier::supported_verify_schemes(self)
+        handshake::schemes()
     }
 }

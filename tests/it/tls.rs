@@ -1,6 +1,10 @@
 //! Certificates: who gets in at the clients' and the peers' ports, what the log says of everybody
 //! else, and clusters that go on while certificates change.
 
+mod forms;
+mod peer_names;
+mod pki;
+
 use crate::certificates::{Authority, Pair, Subject, connect, get, put, request};
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get};
 use crate::web::Web;
@@ -131,7 +135,7 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     let mut half = connect();
     assert_eq!(request(&mut half, "/version", false).expect("answered").0, 200);
     assert_eq!(serial(&half), serial(&old));
-    it.member.says(&["cannot use changed certificate files", "no pair"]);
+    it.member.says(&["cannot use changed certificate files", "does not match"]);
 
     std::fs::write(&it.server.key, key).expect("written");
     let mut new = connect();

@@ -36,6 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Installing a package does not provide these, so they are never required.
     let machine = [
         ("mount", can_mount(&out), "needs the privilege to mount a tmpfs"),
+        ("namespaces", has_namespaces(), "needs unshare, ip and user namespaces"),
         ("host_address", host_name_resolves(), "needs a host name with an IPv4 address"),
     ];
     let rows = tools.into_iter().chain(machine);
@@ -80,6 +81,12 @@ fn can_mount(dir: &Path) -> bool {
     let mut mount = Command::new("unshare");
     mount.args(["--mount", "mount", "-t", "tmpfs", "quorate-test"]).arg(dir);
     mount.output().is_ok_and(|output| output.status.success())
+}
+
+fn has_namespaces() -> bool {
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--map-root-user", "--net", "--mount", "ip", "link", "set", "lo", "up"]);
+    find("ip").is_some() && unshare.output().is_ok_and(|output| output.status.success())
 }
 
 fn host_name_resolves() -> bool {

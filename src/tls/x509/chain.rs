@@ -1,0 +1,189 @@
+//! Path building: whether a presented certificate leads to a trusted one.
+//!
+//! A trusted certificate is checked like any other issuer: it must be valid now and allowed to
+//! sign. A certificate that is itself trusted needs no issuer, so single certificates can be
+//! pinned.
+
+use super::{Certificate, Usage, policies};
+use crate::tls::certificate::{Why, date};
+use std::ops::RangeInclusive;
+
+/// Go's limit. It bounds the work and the depth of recursion that a hostile chain can cause.
+const ISSUERS_TRIED_MAX: usize = 100;
+
+/// Returns the period, in seconds since 1970, in which the path that was found is valid.
+pub fn verify(
+    leaf: &Certificate,
+    intermediates: &[Certificate],
+    trusted: &[Certificate],
+    usage: Usage,
+    now: i64,
+) -> Result<RangeInclusive<i64>, Why> {
+    if now > leaf.not_after {
+        return Err(Why::Expired { since: leaf.not_after });
+    }
+    if now < leaf.not_before {
+        return Err(Why::NotYet { until: leaf.not_before });
+    }
+    if let Some(oid) = &leaf.extensions.unhandled_critical {
+        return Err(Why::Invalid(format!("it has the unhandled critical extension {oid}")));
+    }
+    let mut path = vec![leaf];
+    if trusted.iter().any(|it| it.der == leaf.der) {
+        check_path(&path, usage)?;
+    } else {
+        let mut search = Search { intermediates, trusted, usage, now, tried: 0, failure: None };
+        if !search.extend(&mut path) {
+            if search.tried > ISSUERS_TRIED_MAX {
+                let text = format!("its chain has more than {ISSUERS_TRIED_MAX} possible issuers");
+                return Err(Why::Invalid(text));
+            }
+            return Err(search.failure.map_or(Why::UnknownAuthority, |(_, why)| why));
+        }
+    }
+    let from = path.iter().map(|it| it.not_before).fold(i64::MIN, i64::max);
+    Ok(from..=path.iter().map(|it| it.not_after).fold(i64::MAX, i64::min))
+}
+
+/// How far an attempt got. The failure of the furthest attempt is the one that is reported.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Signature,
+    Issuer,
+    Path,
+}
+
+struct Search<'a> {
+    intermediates: &'a [Certificate],
+    trusted: &'a [Certificate],
+    usage: Usage,
+    now: i64,
+    tried: usize,
+    failure: Option<(Stage, Why)>,
+}
+
+impl<'a> Search<'a> {
+    /// Extends `path` to a trusted certificate, depth first. Leaves it unchanged on failure.
+    fn extend(&mut self, path: &mut Vec<&'a Certificate>) -> bool {
+        let child = *path.last().expect("a path begins with the leaf");
+        let trusted = self.trusted.iter().map(|it| (it, true));
+        let candidates = trusted.chain(self.intermediates.iter().map(|it| (it, false)));
+        for (issuer, is_trusted) in candidates.filter(|(it, _)| it.subject.der == child.issuer.der)
+        {
+            self.tried += 1;
+            if self.tried > ISSUERS_TRIED_MAX {
+                return false;
+            }
+            if path.iter().any(|it| is_same_identity(it, issuer)) {
+                continue;
+            }
+            if let Err(why) = check_signature(child, issuer, path.len() == 1) {
+                self.fail(Stage::Signature, why);
+                continue;
+            }
+            if let Err(reason) = check_issuer(issuer, is_trusted, path.len() - 1, self.now) {
+                self.fail(Stage::Issuer, Why::Issuer { name: issuer.subject.text.clone(), reason });
+                continue;
+            }
+            path.push(issuer);
+            let is_found = match is_trusted {
+                true => {
+                    check_path(path, self.usage).map_err(|it| self.fail(Stage::Path, it)).is_ok()
+                }
+                false => self.extend(path),
+            };
+            if is_found {
+                return true;
+            }
+            path.pop();
+        }
+        false
+    }
+
+    fn fail(&mut self, stage: Stage, why: Why) {
+        if self.failure.as_ref().is_none_or(|(furthest, _)| stage > *furthest) {
+            self.failure = Some((stage, why));
+        }
+    }
+}
+
+/// Cross-signed copies of one CA would otherwise form loops.
+fn is_same_identity(a: &Certificate, b: &Certificate) -> bool {
+    a.subject.der == b.subject.der
+        && a.public_key == b.public_key
+        && a.extensions.names == b.extensions.names
+}
+
+fn check_signature(child: &Certificate, issuer: &Certificate, is_leaf: bool) -> Result<(), Why> {
+    let blame = |ca: &Certificate, reason| Why::Issuer { name: ca.subject.text.clone(), reason };
+    let key = issuer.public_key.as_ref().map_err(|error| blame(issuer, error.clone()))?;
+    let scheme = child.scheme.clone().map_err(|error| match is_leaf {
+        true => Why::Invalid(error),
+        false => blame(child, error),
+    })?;
+    match key.verify(scheme, &child.signed, &child.signature) {
+        true => Ok(()),
+        false => Err(Why::OtherKey { issuer: issuer.subject.text.clone() }),
+    }
+}
+
+/// `below` is the number of intermediate CAs between `issuer` and the leaf.
+fn check_issuer(
+    issuer: &Certificate,
+    is_trusted: bool,
+    below: usize,
+    now: i64,
+) -> Result<(), String> {
+    let extensions = &issuer.extensions;
+    match extensions.is_ca {
+        Some(true) => {}
+        // Before version 3 there are no extensions; being trusted is what makes such a root a CA.
+        None if is_trusted && issuer.version < 3 => {}
+        None => return Err("it is not a CA (it has no basic constraints)".to_string()),
+        Some(false) => return Err("it is not a CA (CA:FALSE)".to_string()),
+    }
+    if extensions.forbids_signing {
+        return Err("its key usage does not include keyCertSign".to_string());
+    }
+    if now > issuer.not_after {
+        return Err(format!("it expired at {}", date(issuer.not_after)));
+    }
+    if now < issuer.not_before {
+        return Err(format!("it is not valid before {}", date(issuer.not_before)));
+    }
+    if let Some(oid) = &extensions.unhandled_critical {
+        return Err(format!("it has the unhandled critical extension {oid}"));
+    }
+    match extensions.path_length_max {
+        Some(max) if below > max as usize => {
+            Err(format!("its path length constraint allows {max} intermediate CAs, not {below}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The checks that need the whole path, which runs from the leaf to a trusted certificate.
+fn check_path(path: &[&Certificate], usage: Usage) -> Result<(), Why> {
+    for (index, certificate) in path.iter().enumerate() {
+        let blame = |reason| match index {
+            0 => Why::Invalid(reason),
+            _ => Why::Issuer { name: certificate.subject.text.clone(), reason },
+        };
+        if certificate.extensions.forbidden_usages.contains(&usage) {
+            let name = if usage == Usage::Server { "serverAuth" } else { "clientAuth" };
+            return Err(blame(format!("its extended key usage does not include {name}")));
+        }
+        let Some(constraints) = &certificate.extensions.name_constraints else { continue };
+        for below in &path[..index] {
+            let checked = constraints.check(&below.extensions.names);
+            checked.map_err(|error| blame(format!("its name constraints {error}")))?;
+        }
+    }
+    let below_root = path.iter().rev().skip(1);
+    let links: Vec<_> =
+        below_root.map(|it| (&it.extensions.policies, it.subject.der == it.issuer.der)).collect();
+    match policies::are_satisfied(&links) {
+        true => Ok(()),
+        false => Err(Why::Invalid("its chain does not satisfy its policy constraints".to_string())),
+    }
+}

@@ -1,0 +1,199 @@
+//! X.509 by the rules of Go's `crypto/x509`, which decide what etcd accepts.
+//!
+//! `x509-parser` decodes the DER. This module keeps the fields that matter and refuses what Go
+//! refuses to parse; `chain` builds and checks paths to a trusted CA. webpki is not used because
+//! its rules are the Web's: it refuses version 1 and leaves with `CA:TRUE`, and it lets any
+//! trusted certificate sign, whatever its validity and constraints.
+
+pub mod chain;
+mod constraints;
+mod extensions;
+mod names;
+mod policies;
+
+pub use extensions::Usage;
+pub use names::Name;
+
+use super::keys::{Hash, PublicKey, Scheme};
+use extensions::Extensions;
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use x509_parser::asn1_rs::{Any, FromDer as _, Oid};
+use x509_parser::certificate::X509CertificateParser;
+use x509_parser::nom::{self, Parser as _};
+use x509_parser::revocation_list::CertificateRevocationList;
+use x509_parser::signature_algorithm::RsaSsaPssParams;
+use x509_parser::x509::AlgorithmIdentifier;
+
+#[derive(Debug)]
+pub struct Certificate {
+    pub der: Vec<u8>,
+    /// 1, 2 or 3.
+    version: u32,
+    /// Lower-case hexadecimal, without leading zero bytes.
+    pub serial: String,
+    pub subject: Name,
+    pub issuer: Name,
+    /// Seconds since 1970.
+    pub not_before: i64,
+    pub not_after: i64,
+    /// An unusable key is an error only when the key is needed.
+    pub public_key: Result<PublicKey, String>,
+    pub extensions: Extensions,
+    /// The bytes that the issuer signed.
+    signed: Vec<u8>,
+    /// An unusable algorithm is an error only when the signature is needed; a root's never is.
+    scheme: Result<Scheme, String>,
+    signature: Vec<u8>,
+}
+
+impl Certificate {
+    pub fn parse(der: &[u8]) -> Result<Certificate, String> {
+        Certificate::decode(der).map_err(|error| format!("malformed certificate: {error}"))
+    }
+
+    fn decode(der: &[u8]) -> Result<Certificate, String> {
+        let mut parser = X509CertificateParser::new().with_deep_parse_extensions(false);
+        let (rest, parsed) = parser.parse(der).map_err(describe)?;
+        if !rest.is_empty() {
+            return Err("there is trailing data after it".to_string());
+        }
+        let body = &parsed.tbs_certificate;
+        let version = body.version.0.saturating_add(1);
+        if version > 3 {
+            return Err(format!("there is no X.509 version {version}"));
+        }
+        if body.signature != parsed.signature_algorithm {
+            return Err("its inner and outer signature algorithms differ".to_string());
+        }
+        // The library ignores what it cannot place, which could hide the extensions.
+        let optional = [body.issuer_uid.is_some(), body.subject_uid.is_some()];
+        let fields = children(body.as_ref()).ok_or("its fields are not valid DER")?;
+        let has_version = fields.first().is_some_and(|field| field.tag().0 == 0);
+        let known = 6 + usize::from(has_version) + optional.iter().filter(|it| **it).count();
+        let extensions = match (version, fields.get(known)) {
+            (3, Some(field)) if field.tag().0 == 3 => {
+                if children(field.data).is_none_or(|all| all.len() != body.extensions().len()) {
+                    return Err("its extensions are not valid DER".to_string());
+                }
+                Extensions::parse(body.extensions())?
+            }
+            _ => Extensions::default(),
+        };
+        Ok(Certificate {
+            der: der.to_vec(),
+            version,
+            serial: serial(body.raw_serial()),
+            subject: Name::parse(&body.subject).map_err(|error| format!("its subject {error}"))?,
+            issuer: Name::parse(&body.issuer).map_err(|error| format!("its issuer {error}"))?,
+            not_before: body.validity.not_before.timestamp(),
+            not_after: body.validity.not_after.timestamp(),
+            public_key: PublicKey::from_spki(body.subject_pki.raw),
+            extensions,
+            signed: body.as_ref().to_vec(),
+            scheme: scheme(&body.signature),
+            signature: parsed.signature_value.data.to_vec(),
+        })
+    }
+
+    /// Whether a subject alternative name matches the host name or IP address. The common name is
+    /// never used for this.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        names::matches(&self.extensions.names, host)
+    }
+}
+
+/// The serial numbers in a DER revocation list. As in etcd, its issuer, signature and dates are
+/// not checked.
+pub fn revoked_serials(der: &[u8]) -> Result<BTreeSet<String>, String> {
+    let malformed = |error| format!("malformed certificate revocation list: {error}");
+    let (_, list) =
+        CertificateRevocationList::from_der(der).map_err(describe).map_err(malformed)?;
+    let serials: Vec<_> = list.iter_revoked_certificates().map(|it| it.raw_serial()).collect();
+    // The library ends the list at the first entry that it cannot decode. The entries are the
+    // third SEQUENCE, after the signature algorithm and the issuer.
+    let fields = children(list.tbs_cert_list.as_ref()).unwrap_or_default();
+    let entries = fields.iter().filter(|field| field.tag().0 == 16).nth(2);
+    if entries.map_or(Some(0), |it| Some(elements(it.data)?.len())) != Some(serials.len()) {
+        return Err(malformed(format!("entry {} is not valid DER", serials.len() + 1)));
+    }
+    Ok(serials.into_iter().map(serial).collect())
+}
+
+fn serial(bytes: &[u8]) -> String {
+    let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
+    let digits = &bytes[zeros.min(bytes.len().saturating_sub(1))..];
+    digits.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
+        text
+    })
+}
+
+fn describe(error: nom::Err<x509_parser::error::X509Error>) -> String {
+    use x509_parser::error::X509Error::{Der, NomError};
+    match error {
+        nom::Err::Incomplete(_) => "it is truncated".to_string(),
+        nom::Err::Error(error) | nom::Err::Failure(error) => match error {
+            Der(_) | NomError(_) => "it is not valid DER".to_string(),
+            other => other.to_string(),
+        },
+    }
+}
+
+/// Splits concatenated DER values. `None` unless they use up `bytes`.
+fn elements(mut bytes: &[u8]) -> Option<Vec<Any<'_>>> {
+    let mut all = Vec::new();
+    while !bytes.is_empty() {
+        let (rest, element) = Any::from_der(bytes).ok()?;
+        all.push(element);
+        bytes = rest;
+    }
+    Some(all)
+}
+
+/// The elements of the constructed DER value that `der` begins with.
+fn children(der: &[u8]) -> Option<Vec<Any<'_>>> {
+    let (_, value) = Any::from_der(der).ok()?;
+    elements(value.data).filter(|_| value.header.is_constructed())
+}
+
+fn scheme(algorithm: &AlgorithmIdentifier<'_>) -> Result<Scheme, String> {
+    let insecure = |hash: &str| Err(format!("it is signed with {hash}, which is insecure"));
+    match algorithm.algorithm.to_id_string().as_str() {
+        "1.2.840.113549.1.1.11" => Ok(Scheme::RsaPkcs1(Hash::Sha256)),
+        "1.2.840.113549.1.1.12" => Ok(Scheme::RsaPkcs1(Hash::Sha384)),
+        "1.2.840.113549.1.1.13" => Ok(Scheme::RsaPkcs1(Hash::Sha512)),
+        "1.2.840.113549.1.1.10" => pss_hash(algorithm).map(Scheme::RsaPss).ok_or_else(|| {
+            "its RSA-PSS signature must use SHA-256, SHA-384 or SHA-512 for both digest and mask, \
+             and a salt as long as the digest"
+                .to_string()
+        }),
+        "1.2.840.10045.4.3.2" => Ok(Scheme::Ecdsa(Hash::Sha256)),
+        "1.2.840.10045.4.3.3" => Ok(Scheme::Ecdsa(Hash::Sha384)),
+        "1.2.840.10045.4.3.4" => Ok(Scheme::Ecdsa(Hash::Sha512)),
+        "1.3.101.112" if algorithm.parameters.is_none() => Ok(Scheme::Ed25519),
+        "1.2.840.113549.1.1.4" => insecure("MD5"),
+        "1.2.840.113549.1.1.5" | "1.3.14.3.2.29" | "1.2.840.10045.4.1" => insecure("SHA-1"),
+        "1.2.840.113549.1.1.14" | "1.2.840.10045.4.3.1" => {
+            Err("it is signed with SHA-224, which is not supported".to_string())
+        }
+        other => Err(format!("its signature algorithm {other} is not supported")),
+    }
+}
+
+fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
+    let parameters = RsaSsaPssParams::try_from(algorithm.parameters.as_ref()?).ok()?;
+    let named = |oid: &Oid<'_>| match oid.to_id_string().as_str() {
+        "2.16.840.1.101.3.4.2.1" => Some(Hash::Sha256),
+        "2.16.840.1.101.3.4.2.2" => Some(Hash::Sha384),
+        "2.16.840.1.101.3.4.2.3" => Some(Hash::Sha512),
+        _ => None,
+    };
+    let hash = named(parameters.hash_algorithm_oid())?;
+    let mask = parameters.mask_gen_algorithm().ok()?;
+    let is_standard = mask.mgf.to_id_string() == "1.2.840.113549.1.1.8"
+        && named(&mask.hash) == Some(hash)
+        && parameters.salt_length() as usize == hash.bytes()
+        && parameters.trailer_field() == 1;
+    is_standard.then_some(hash)
+}

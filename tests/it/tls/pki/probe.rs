@@ -1,0 +1,357 @@
+//! Presents forms to a server or to a command-line tool, be it Quorate's or etcd's.
+
+use super::chains::{Chain, Issued};
+use super::files::Files;
+use super::{Key, Signing, Spec, pem};
+use crate::harness::{Cluster, Member, PATIENCE, Ran, TempDir, free_port, http};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, Signer, SigningKey, SingleCertAndKey};
+use rustls::{DigitallySignedStruct, Error, SignatureAlgorithm, SignatureScheme};
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// One member with a plain client port and a TLS port.
+pub struct Server {
+    pub member: Member,
+    /// `host:port` of the TLS port.
+    pub secure: String,
+    /// `peer-` if the TLS port is the peer port, else empty.
+    prefix: &'static str,
+    pub dir: TempDir,
+}
+
+impl Server {
+    /// A member without TLS.
+    pub fn plain(binary: &Path) -> Server {
+        let flags = [
+            "--unsafe-no-fsync",
+            "--bcrypt-cost=4",
+            "--heartbeat-interval=20",
+            "--election-timeout=200",
+        ];
+        let Cluster { mut members, dir } = Cluster::prepare("pki", 1, &flags);
+        let mut member = members.remove(0);
+        member.binary = binary.to_path_buf();
+        Server { member, secure: String::new(), prefix: "", dir }
+    }
+
+    /// A member with an ordinary certificate on a client port (`prefix` is empty) or on its peer
+    /// port (`peer-`).
+    pub fn with_tls(binary: &Path, prefix: &'static str) -> Server {
+        let mut server = Server { prefix, ..Server::plain(binary) };
+        let member = &mut server.member;
+        if prefix.is_empty() {
+            server.secure = format!("127.0.0.1:{}", free_port());
+            let both = format!("http://{},https://{}", member.client(), server.secure);
+            member.set_flag("--listen-client-urls", &both);
+        } else {
+            server.secure = format!("127.0.0.1:{}", member.peer_port);
+            member.set_flag("--initial-cluster", &format!("m1=https://{}", server.secure));
+            member.set_peer_url(&format!("https://{}", server.secure));
+        }
+        let own = Spec::leaf("server");
+        server.set_file("cert-file", pem("CERTIFICATE", &own.signed_by(&Spec::ca("root"))));
+        server.set_file("key-file", own.key.pem());
+        server
+    }
+
+    /// Replaces a file in one step and returns its path.
+    pub fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> String {
+        let (draft, path) = (self.dir.path().join("draft"), self.dir.path().join(name));
+        std::fs::write(&draft, contents).expect("written");
+        std::fs::rename(draft, &path).expect("renamed");
+        path.display().to_string()
+    }
+
+    /// Writes the file that a flag of the TLS port names.
+    pub fn set_file(&mut self, flag: &str, contents: impl AsRef<[u8]>) {
+        let flag = format!("--{}{flag}={}", self.prefix, self.write(flag, contents));
+        if !self.member.args.contains(&flag) {
+            self.member.add_flag(&flag);
+        }
+    }
+
+    /// Starts it and waits until it serves. The error is the end of its log.
+    pub fn start(&mut self) -> Result<(), String> {
+        self.member.start();
+        let (begun, address) = (Instant::now(), self.member.client());
+        while !matches!(http(&address, "POST", "/v3/kv/range", r#"{"key":"YQ=="}"#), Ok((200, _))) {
+            if self.member.ends_within(Duration::from_millis(10)).is_some() {
+                return Err(self.last_words());
+            }
+            assert!(begun.elapsed() < PATIENCE, "it does not serve:\n{}", self.member.log_text());
+        }
+        Ok(())
+    }
+
+    /// The last line of the log of a member that has ended.
+    fn last_words(&self) -> String {
+        self.member.log_text().lines().last().unwrap_or_default().to_string()
+    }
+
+    /// The log line for a failed handshake. It is written after the client has been answered.
+    fn rejection(&self) -> String {
+        const REJECTED: &str = "rejected connection";
+        if self.member.binary == quorate() {
+            self.member.says(&[REJECTED]);
+        }
+        let log = self.member.log_text();
+        log.lines().find(|line| line.contains(REJECTED)).unwrap_or_default().to_string()
+    }
+
+    /// Creates root and users that may write only the key with their name, and enables auth.
+    pub fn enable_auth(&self, users: &[&str]) {
+        let post = |path: &str, body: serde_json::Value| {
+            let answer =
+                http(&self.member.client(), "POST", &format!("/v3/auth/{path}"), &body.to_string());
+            assert!(matches!(answer, Ok((200, _))), "{path}: {answer:?}");
+        };
+        for name in [&["root"], users].concat() {
+            let key = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, name);
+            let permission = serde_json::json!({ "permType": "WRITE", "key": key });
+            post("user/add", serde_json::json!({ "name": name, "password": "secret" }));
+            post("role/add", serde_json::json!({ "name": name }));
+            post("role/grant", serde_json::json!({ "name": name, "perm": permission }));
+            post("user/grant", serde_json::json!({ "user": name, "role": name }));
+        }
+        post("enable", serde_json::json!({}));
+    }
+
+    /// Starts a member for the chain, and returns the TLS versions with which it accepts it.
+    pub fn try_chain(&mut self, chain: &Chain, issued: &Issued) -> Result<String, String> {
+        self.set_file("trusted-ca-file", &issued.trusted);
+        let side = if self.prefix.is_empty() { "client" } else { "peer" };
+        if let Some(host) = chain.allowed_hostname {
+            self.member.add_flag(&format!("--{side}-cert-allowed-hostname={host}"));
+        }
+        if let Some(list) = chain.revocations {
+            let path = self.write("revoked", list(chain));
+            self.member.add_flag(&format!("--{side}-crl-file={path}"));
+        }
+        self.start()?;
+        self.accepts(issued).ok_or_else(|| self.rejection())
+    }
+
+    /// The TLS versions with which a client that presents the chain gets an answer.
+    pub fn accepts(&self, issued: &Issued) -> Option<String> {
+        let versions = [("1.2", &rustls::version::TLS12), ("1.3", &rustls::version::TLS13)];
+        let accepted =
+            versions.into_iter().filter(|(_, it)| get(&self.secure, &client(issued, it)).is_some());
+        Some(accepted.map(|(name, _)| name).collect::<Vec<_>>().join(" "))
+            .filter(|it| !it.is_empty())
+    }
+
+    /// Starts a member with the files, and returns the TLS versions that OpenSSL can use with it.
+    pub fn try_files(&mut self, files: &Files) -> Result<String, String> {
+        self.set_file("cert-file", &files.certificate);
+        self.set_file("key-file", &files.key);
+        if let Some(trusted) = &files.trusted {
+            self.set_file("trusted-ca-file", trusted);
+        }
+        self.start()?;
+        self.openssl_versions("").ok_or_else(|| self.rejection())
+    }
+
+    /// The TLS versions with which `openssl s_client` completes a handshake. It presents an
+    /// ordinary certificate on request.
+    pub fn openssl_versions(&self, options: &str) -> Option<String> {
+        let leaf = Spec::leaf("leaf");
+        let certificate = pem("CERTIFICATE", &leaf.signed_by(&Spec::ca("root")));
+        let own = self.write("client", [certificate.into_bytes(), leaf.key.pem()].concat());
+        let completes = |version: &&str| {
+            let mut command = Command::new("openssl");
+            command.args([
+                "s_client",
+                "-connect",
+                &self.secure,
+                "-cert",
+                &own,
+                "-cipher",
+                "ALL:@SECLEVEL=0",
+            ]);
+            command
+                .arg(format!("-tls{}", version.replace('.', "_")))
+                .args(options.split_whitespace());
+            command.stdin(Stdio::null()).output().expect("openssl runs").status.success()
+        };
+        let versions: Vec<_> = ["1.2", "1.3"].into_iter().filter(completes).collect();
+        Some(versions.join(" ")).filter(|it| !it.is_empty())
+    }
+
+    /// Starts a member with users, and returns the one that a certificate with this subject is.
+    pub fn user_of(&mut self, subject: &[u8]) -> String {
+        let root = Spec::ca("root");
+        if !self.member.is_running() {
+            self.set_file("trusted-ca-file", root.self_signed_pem());
+            self.member.add_flag("--client-cert-auth");
+            self.start().expect("it starts");
+            self.enable_auth(&["alice", "zoé"]);
+        }
+        let leaf = Spec { subject: subject.to_vec(), ..Spec::leaf("leaf") };
+        let certificate = self.write("user.crt", pem("CERTIFICATE", &leaf.signed_by(&root)));
+        let key = self.write("user.key", leaf.key.pem());
+        let ca = self.write("ca.crt", root.self_signed_pem());
+        let may_write = |user: &&str| {
+            let flags = ["--cacert", &ca, "--cert", &certificate, "--key", &key];
+            let ran = Ran::from(
+                ctl(&self.secure).args(flags).args(["put", user, "v"]).output().expect("it runs"),
+            );
+            let is_denied = ["permission denied", "user name is empty"]
+                .iter()
+                .any(|it| ran.stderr.contains(it));
+            assert!(ran.code == 0 || is_denied, "{ran:?}");
+            ran.code == 0
+        };
+        ["root", "alice", "zoé"].into_iter().find(may_write).unwrap_or_default().to_string()
+    }
+}
+
+pub fn quorate() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_quorate"))
+}
+
+/// `quorate ctl` for a TLS endpoint.
+pub fn ctl(address: &str) -> Command {
+    let mut command = Command::new(quorate());
+    command.env_clear().args(["ctl", "--dial-timeout=30s", "--command-timeout=30s"]);
+    command.arg(format!("--endpoints=https://{address}"));
+    command
+}
+
+/// Whether a tool completes a handshake with a server that presents the chain. `tool` makes the
+/// command from the server's address and the path of the trusted certificates.
+pub fn tool_accepts(issued: &Issued, tool: impl FnOnce(&str, &Path) -> Command) -> bool {
+    let dir = TempDir::new("pki-tool");
+    let trusted = dir.path().join("ca.crt");
+    std::fs::write(&trusted, &issued.trusted).expect("written");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    listener.set_nonblocking(true).expect("set");
+    let mut command = tool(&listener.local_addr().expect("bound").to_string(), &trusted);
+    let child = command.args(["get", "a"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    let mut child = child.expect("the tool starts");
+    let socket = loop {
+        match listener.accept() {
+            Ok((socket, _)) => break Some(socket),
+            Err(_) if child.try_wait().expect("a status").is_some() => break None,
+            Err(_) => std::thread::sleep(Duration::from_millis(2)),
+        }
+    };
+    let is_accepted = socket.is_some_and(|mut socket| {
+        socket.set_nonblocking(false).expect("set");
+        let builder = rustls::ServerConfig::builder_with_provider(provider());
+        let builder = builder.with_safe_default_protocol_versions().expect("versions");
+        let mut config = builder.with_no_client_auth().with_cert_resolver(resolver(issued));
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let mut session = rustls::ServerConnection::new(Arc::new(config)).expect("a session");
+        session.complete_io(&mut socket).is_ok() && !session.is_handshaking()
+    });
+    let _ = child.kill();
+    child.wait().expect("it ends");
+    is_accepted
+}
+
+/// A client that presents the chain, accepts any server and resumes its sessions.
+pub fn client(
+    issued: &Issued,
+    version: &'static rustls::SupportedProtocolVersion,
+) -> Arc<rustls::ClientConfig> {
+    let builder = rustls::ClientConfig::builder_with_provider(provider());
+    let builder = builder.with_protocol_versions(&[version]).expect("a version");
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer));
+    Arc::new(builder.with_client_cert_resolver(resolver(issued)))
+}
+
+/// Requests `/version`. Returns the kind of handshake if the server answers.
+pub fn get(address: &str, config: &Arc<rustls::ClientConfig>) -> Option<rustls::HandshakeKind> {
+    let name = ServerName::try_from("127.0.0.1").expect("an address");
+    let session = rustls::ClientConnection::new(config.clone(), name).expect("a session");
+    let socket = TcpStream::connect(address).expect("it listens");
+    socket.set_read_timeout(Some(PATIENCE)).expect("set");
+    socket.set_nodelay(true).expect("set");
+    let mut stream = rustls::StreamOwned::new(session, socket);
+    stream.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").ok()?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).ok()?;
+    stream.conn.handshake_kind().filter(|_| status.starts_with(b"HTTP/1.1"))
+}
+
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    #[expect(deprecated, reason = "warns that ring has no post-quantum key exchange")]
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn resolver(issued: &Issued) -> Arc<SingleCertAndKey> {
+    let chain = issued.presented.iter().cloned().map(Into::into).collect();
+    Arc::new(CertifiedKey::new(chain, Arc::new(issued.key)).into())
+}
+
+/// A key signs with the scheme that suits it, whether or not the other end offers that.
+impl SigningKey for Key {
+    fn choose_scheme(&self, _: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        Some(Box::new(*self))
+    }
+    fn algorithm(&self) -> SignatureAlgorithm {
+        if self.is_rsa() { SignatureAlgorithm::RSA } else { SignatureAlgorithm::ECDSA }
+    }
+}
+
+impl Signer for Key {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
+        let hash = match self.kind {
+            "P-384" => "sha384",
+            "P-521" => "sha512",
+            _ => "sha256",
+        };
+        Ok(Key::sign(*self, Signing { hash, salt: Some(32) }, message))
+    }
+    fn scheme(&self) -> SignatureScheme {
+        match self.kind {
+            "P-384" => SignatureScheme::ECDSA_NISTP384_SHA384,
+            "P-521" => SignatureScheme::ECDSA_NISTP521_SHA512,
+            "ED25519" => SignatureScheme::ED25519,
+            "ED448" => SignatureScheme::ED448,
+            _ if self.is_rsa() => SignatureScheme::RSA_PSS_SHA256,
+            _ => SignatureScheme::ECDSA_NISTP256_SHA256,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct AnyServer;
+
+impl ServerCertVerifier for AnyServer {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}
