@@ -63,6 +63,9 @@ impl Certificate {
         if version > 3 {
             return Err(format!("there is no X.509 version {version}"));
         }
+        if matches!(body.raw_serial(), [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..]) {
+            return Err("its serial number is not valid DER".to_string());
+        }
         if body.signature != parsed.signature_algorithm {
             return Err("its inner and outer signature algorithms differ".to_string());
         }

@@ -1,4 +1,4 @@
-//! Every form of certificate, key file and token in the tables of `pki`, against a real member:
+//! The forms of certificates, key files and tokens in the tables of `pki`, against a real member:
 //! what is accepted works, and what is refused is refused for the stated reason.
 
 use super::pki::chains::{self, Chain, OK};
@@ -35,16 +35,38 @@ fn expected(refusal: &str) -> Result<&str, &str> {
     if refusal == OK { Ok(BOTH_VERSIONS) } else { Err(refusal) }
 }
 
-/// Large RSA keys take long to generate and, unoptimised, to use. The differential test has them.
-fn is_quick(name: &str) -> bool {
-    !name.contains("RSA-8")
+/// Forms whose names contain one of these are in every sample.
+const REGRESSIONS: [&str; 11] = [
+    "signed by a pinned leaf",
+    "root with a past validity",
+    "intermediate with key usage digitalSignature",
+    "leaf with version 1",
+    "leaf with CA:TRUE",
+    "with key P-521",
+    "P-521, PKCS#8",
+    "empty file",
+    "RSA-2048, keys that are not a pair",
+    "RS256 with RSA-2048, priv-key alone",
+    "ES512 with P-521, priv-key alone",
+];
+
+/// Each form starts a member, so by default only a sample is tried, without the large RSA keys
+/// that take long to generate. `QUORATE_INPUTS=all` tries every form.
+fn sample<F>(forms: &[F], name: fn(&F) -> &str) -> impl Iterator<Item = &F> {
+    let is_all = std::env::var("QUORATE_INPUTS").is_ok_and(|value| value == "all");
+    let is_chosen = move |(index, form): &(usize, &F)| {
+        is_all
+            || (index % 8 == 0 && !name(form).contains("RSA-8"))
+            || REGRESSIONS.iter().any(|part| name(form).contains(part))
+    };
+    forms.iter().enumerate().filter(is_chosen).map(|(_, form)| form)
 }
 
 #[requires(openssl)]
 #[test]
 fn client_chains_are_accepted_or_refused_with_the_true_cause() {
     let forms = chains::forms();
-    check(forms.iter().filter(|form| is_quick(&form.name)).map(|form| {
+    check(sample(&forms, |form| &form.name).map(|form| {
         let chain = form.chain();
         let outcome = Server::with_tls(quorate(), "").try_chain(&chain, &chain.issue());
         (form.name.as_str(), outcome, expected(form.refusal))
@@ -55,7 +77,7 @@ fn client_chains_are_accepted_or_refused_with_the_true_cause() {
 #[test]
 fn key_files_are_used_or_refused_with_the_true_cause() {
     let forms = files::forms();
-    check(forms.iter().filter(|form| is_quick(&form.name)).map(|form| {
+    check(sample(&forms, |form| &form.name).map(|form| {
         let outcome = Server::with_tls(quorate(), "").try_files(&form.files());
         (form.name.as_str(), outcome, expected(form.refusal))
     }));
@@ -75,8 +97,7 @@ fn the_user_is_the_last_common_name() {
 fn jwt_keys_are_used_or_refused_with_the_true_cause() {
     let forms = tokens::forms();
     check(
-        forms
-            .iter()
+        sample(&forms, |form| &form.name)
             .map(|it| (it.name.as_str(), it.try_on(&mut Server::plain(quorate())), it.expected)),
     );
 }

@@ -228,7 +228,7 @@ fn fields(table: &mut Table) {
         it.leaf.serial = integer(&[0, 0, 1]);
     });
     table.everywhere("trailing data", ["trailing data"; 3], |it| it.damage = |der| der.push(0));
-    table.add("truncated leaf", "is truncated", |it| it.leaf.damage = |der| der.truncate(100));
+    table.add("truncated leaf", "not valid DER", |it| it.leaf.damage = |der| der.truncate(100));
     table.everywhere("a damaged signature", [OK, "different key", "different key"], |it| {
         it.damage = |der| *der.last_mut().expect("not empty") ^= 1;
     });

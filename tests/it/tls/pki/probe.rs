@@ -3,7 +3,9 @@
 use super::chains::{Chain, Issued};
 use super::files::Files;
 use super::{Key, Signing, Spec, pem};
-use crate::harness::{Cluster, Member, PATIENCE, Ran, TempDir, free_port, http};
+use crate::harness::{Cluster, Member, PATIENCE, Ran, TempDir, channel, free_port, runtime};
+use quorate::api::proto::authpb::Permission;
+use quorate::api::proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, Signer, SigningKey, SingleCertAndKey};
@@ -79,8 +81,14 @@ impl Server {
     /// Starts it and waits until it serves. The error is the end of its log.
     pub fn start(&mut self) -> Result<(), String> {
         self.member.start();
-        let (begun, address) = (Instant::now(), self.member.client());
-        while !matches!(http(&address, "POST", "/v3/kv/range", r#"{"key":"YQ=="}"#), Ok((200, _))) {
+        let (begun, runtime, address) = (Instant::now(), runtime(), self.member.client());
+        // Not the JSON gateway: etcd's needs the member's own certificate to be trusted.
+        let read = async || {
+            let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
+            let mut client = KvClient::new(channel(&address));
+            tokio::time::timeout(Duration::from_secs(1), client.range(request)).await
+        };
+        while !matches!(runtime.block_on(read()), Ok(Ok(_))) {
             if self.member.ends_within(Duration::from_millis(10)).is_some() {
                 return Err(self.last_words());
             }
@@ -106,20 +114,30 @@ impl Server {
 
     /// Creates root and users that may write only the key with their name, and enables auth.
     pub fn enable_auth(&self, users: &[&str]) {
-        let post = |path: &str, body: serde_json::Value| {
-            let answer =
-                http(&self.member.client(), "POST", &format!("/v3/auth/{path}"), &body.to_string());
-            assert!(matches!(answer, Ok((200, _))), "{path}: {answer:?}");
+        let enable = async {
+            let mut auth = AuthClient::new(channel(&self.member.client()));
+            for user in [&["root"], users].concat() {
+                let (name, password) = (|| user.to_string(), "secret".to_string());
+                let perm =
+                    Some(Permission { perm_type: 1, key: name().into(), ..Default::default() });
+                auth.user_add(pb::AuthUserAddRequest {
+                    name: name(),
+                    password,
+                    ..Default::default()
+                })
+                .await?;
+                auth.role_add(pb::AuthRoleAddRequest { name: name() }).await?;
+                auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest {
+                    name: name(),
+                    perm,
+                })
+                .await?;
+                auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name(), role: name() })
+                    .await?;
+            }
+            auth.auth_enable(pb::AuthEnableRequest {}).await
         };
-        for name in [&["root"], users].concat() {
-            let key = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, name);
-            let permission = serde_json::json!({ "permType": "WRITE", "key": key });
-            post("user/add", serde_json::json!({ "name": name, "password": "secret" }));
-            post("role/add", serde_json::json!({ "name": name }));
-            post("role/grant", serde_json::json!({ "name": name, "perm": permission }));
-            post("user/grant", serde_json::json!({ "user": name, "role": name }));
-        }
-        post("enable", serde_json::json!({}));
+        runtime().block_on(enable).expect("auth is enabled");
     }
 
     /// Starts a member for the chain, and returns the TLS versions with which it accepts it.
@@ -270,7 +288,8 @@ pub fn client(
 pub fn get(address: &str, config: &Arc<rustls::ClientConfig>) -> Option<rustls::HandshakeKind> {
     let name = ServerName::try_from("127.0.0.1").expect("an address");
     let session = rustls::ClientConnection::new(config.clone(), name).expect("a session");
-    let socket = TcpStream::connect(address).expect("it listens");
+    // etcd serves its plain port for a moment before it exits over a bad file.
+    let socket = TcpStream::connect(address).ok()?;
     socket.set_read_timeout(Some(PATIENCE)).expect("set");
     socket.set_nodelay(true).expect("set");
     let mut stream = rustls::StreamOwned::new(session, socket);
