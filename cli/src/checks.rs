@@ -2,11 +2,23 @@
 //! operator hears of all mistakes at once. A value that is wrong is replaced by the default, so
 //! that the rest can still be looked at.
 
-use super::duration::{millis, nanos};
+use super::duration::{millis, nanos_or_zero as nanos};
 use super::flags::{Typed, truth};
+use super::go_number::{integer, octal_warning};
 use quorate::types::url::Url;
 use std::fmt;
 use std::path::PathBuf;
+
+/// The flags for which etcd takes 0, or a negative duration, to mean the default.
+const ZERO_IS_DEFAULT: [&str; 7] = [
+    "auth-token-ttl",
+    "max-concurrent-streams",
+    "self-signed-cert-validity",
+    "snapshot-catchup-entries",
+    "snapshot-count",
+    "warning-unary-request-duration",
+    "watch-progress-notify-interval",
+];
 
 pub(super) struct Checks<'a> {
     pub typed: &'a Typed,
@@ -31,28 +43,40 @@ impl Checks<'_> {
         self.typed.value(name).to_string()
     }
     pub fn path(&self, name: &str) -> Option<PathBuf> {
-        Some(self.typed.value(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
+        self.typed.path(name)
     }
     /// What stands between commas.
     pub fn list(&self, name: &str) -> Vec<String> {
-        let parts = self.typed.value(name).split(',').map(str::trim);
-        parts.filter(|part| !part.is_empty()).map(str::to_string).collect()
+        self.typed.list(name)
     }
 
     pub fn number<T>(&mut self, name: &str, least: T) -> T
     where
-        T: std::str::FromStr + PartialOrd + fmt::Display,
+        T: TryFrom<i128> + PartialOrd + fmt::Display,
     {
         let text = self.typed.value(name);
-        match text.parse::<T>() {
-            Ok(value) if value >= least => return value,
-            Ok(_) => {
+        self.warnings.extend(octal_warning(&format!("--{name}"), text));
+        let mut value = integer(text);
+        let default = || integer(Typed::default().value(name));
+        if value == Some(0) && ZERO_IS_DEFAULT.contains(&name) {
+            value = default();
+            self.warn_of_default(name);
+        }
+        match value.and_then(|value| T::try_from(value).ok()) {
+            Some(value) if value >= least => return value,
+            Some(_) => {
                 self.wrong(format!("--{name}={text} is too small: it must be at least {least}"));
             }
-            Err(_) => self.wrong(format!("--{name}={text} is not a number that fits")),
+            None => self.wrong(format!("--{name}={text} is not a number that fits")),
         }
-        let default = Typed::default().value(name).parse::<T>();
-        default.unwrap_or_else(|_| panic!("--{name} has no number as its default"))
+        let default = default().and_then(|value| T::try_from(value).ok());
+        default.unwrap_or_else(|| panic!("--{name} has no number as its default"))
+    }
+
+    fn warn_of_default(&mut self, name: &str) {
+        let (text, defaults) = (self.typed.value(name), Typed::default());
+        let default = defaults.value(name);
+        self.warnings.push(format!("--{name}={text} means the default, which is {default}"));
     }
 
     pub fn switch(&mut self, name: &str) -> bool {
@@ -78,10 +102,12 @@ impl Checks<'_> {
     /// Milliseconds, rounded up.
     pub fn time(&mut self, name: &str) -> u64 {
         let text = self.typed.value(name);
-        millis(text).unwrap_or_else(|| {
-            self.wrong(format!("--{name}={text} is no time: say 5s, 10m or 500ms"));
-            millis(Typed::default().value(name)).unwrap_or_default()
-        })
+        match millis(text) {
+            Some(0) if ZERO_IS_DEFAULT.contains(&name) => self.warn_of_default(name),
+            Some(ms) => return ms,
+            None => self.wrong(format!("--{name}={text} is no time: say 5s, 10m or 500ms")),
+        }
+        millis(Typed::default().value(name)).unwrap_or_default()
     }
     pub fn time_of_at_least(&mut self, name: &str, least: &str) -> u64 {
         let text = self.typed.value(name);
@@ -95,7 +121,7 @@ impl Checks<'_> {
     pub fn urls(&mut self, flag: &str) -> Vec<Url> {
         let mut list = Vec::new();
         for part in self.typed.value(flag).split(',').filter(|part| !part.is_empty()) {
-            match Url::parse(part) {
+            match parse_url(part) {
                 Ok(url) => list.push(url),
                 Err(why) => self.wrong(format!("--{flag}: {why}")),
             }
@@ -135,4 +161,13 @@ impl Checks<'_> {
         }
         list
     }
+}
+
+/// Reads a URL in the spellings that Go also takes: a scheme in any case, and `unix:/path`.
+pub(super) fn parse_url(text: &str) -> Result<Url, String> {
+    let Some((scheme, rest)) = text.trim().split_once(':') else { return Url::parse(text) };
+    let scheme = scheme.to_ascii_lowercase();
+    let is_bare_path =
+        scheme.starts_with("unix") && rest.starts_with('/') && !rest.starts_with("//");
+    Url::parse(&format!("{scheme}:{}{rest}", if is_bare_path { "//" } else { "" }))
 }

@@ -1,9 +1,11 @@
 //! What the flags mean, checked. Every problem is one line that says what to do about it.
 
 use super::auth_token::TokenOptions;
-use super::checks::Checks;
+use super::checks::{Checks, parse_url};
 use super::discovery::Discovery;
+use super::duration::nanos_or_zero;
 use super::flags::{Typed, truth};
+use super::go_text::escape_controls;
 use super::logging::{self, Format, LogOptions, Output};
 use super::rotate::Rotation;
 use super::security;
@@ -27,7 +29,11 @@ const REQUEST_BYTES_RECOMMENDED_MAX: usize = 10 << 20;
 /// etcd warns above this: restart and catch-up of a member grow with the store.
 const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 8 << 30;
 /// etcd's least: more often would be nothing but noise.
-const PROGRESS_INTERVAL_MIN: &str = "100ms";
+const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
+/// No gRPC message is longer, so a higher `--max-request-bytes` changes nothing.
+const REQUEST_BYTES_MAX: usize = u32::MAX as usize;
+/// What etcd's `--initial-cluster` is if it is not given.
+const INITIAL_CLUSTER_DEFAULT: &str = "default=http://localhost:2380";
 
 /// How connections without traffic are looked after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,9 +148,10 @@ impl Config {
         let mut checks = Checks { typed, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut checks);
         warnings.append(&mut checks.warnings);
-        match checks.problems.is_empty() {
+        let lines: Vec<_> = checks.problems.iter().map(|it| escape_controls(it, &[])).collect();
+        match lines.is_empty() {
             true => Ok(config),
-            false => wrong(checks.problems.join("\n")),
+            false => wrong(lines.join("\n")),
         }
     }
 
@@ -176,9 +183,22 @@ impl Config {
         );
         let itself = InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
         let discovery = Discovery::read(flags);
+        let data_dir = flags.path("data-dir");
+        let fallback_data_dir = data_dir.is_none().then(|| PathBuf::from(format!("{name}.etcd")));
+        let data_dir = data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.quorate")));
         let initial_cluster = match flags.typed.given("initial-cluster") {
-            Some(text) => flags.take(parse_cluster(text), vec![itself]),
             None => vec![itself],
+            Some("") if discovery.is_some() => vec![itself],
+            Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![itself],
+            Some(text) => parse_cluster(text).unwrap_or_else(|error| {
+                // etcd reads the flag only for a member without data.
+                let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
+                match dirs.any(|dir| dir.join("member/snap/db").exists()) {
+                    true => flags.warnings.push(format!("{error} (ignored: the member has data)")),
+                    false => flags.wrong(error.0),
+                }
+                Vec::new()
+            }),
         };
 
         let heartbeat_ms: u64 = flags.number("heartbeat-interval", 1);
@@ -196,7 +216,7 @@ impl Config {
             ));
         }
 
-        let request_bytes_max = flags.number("max-request-bytes", 1);
+        let request_bytes_max = flags.number("max-request-bytes", 1).min(REQUEST_BYTES_MAX);
         if request_bytes_max > REQUEST_BYTES_RECOMMENDED_MAX {
             flags.warnings.push(format!(
                 "--max-request-bytes={request_bytes_max} exceeds the recommended \
@@ -218,14 +238,14 @@ impl Config {
         flags.time("corrupt-check-time");
         flags.time_of_at_least("compact-hash-check-time", "1ns");
         flags.time("grpc-keepalive-min-time");
+        let validity = flags.typed.value("self-signed-cert-validity");
+        let makes_certificate = |tls: &TlsOptions| tls.auto && tls.cert_file.is_none();
+        if validity == "0" && (makes_certificate(&client_tls) || makes_certificate(&peer_tls)) {
+            flags.wrong("--self-signed-cert-validity=0 is too small: it must be at least 1");
+        }
         Config {
-            data_dir: flags
-                .path("data-dir")
-                .unwrap_or_else(|| PathBuf::from(format!("{name}.quorate"))),
-            fallback_data_dir: flags
-                .path("data-dir")
-                .is_none()
-                .then(|| PathBuf::from(format!("{name}.etcd"))),
+            data_dir,
+            fallback_data_dir,
             name,
             wal_dir: flags.path("wal-dir"),
             listen_peer_urls,
@@ -252,7 +272,7 @@ impl Config {
             pre_vote: flags.switch("pre-vote"),
             snapshot_count: flags.number("snapshot-count", 1),
             catchup_entries: flags.number("snapshot-catchup-entries", 0),
-            learners_max: flags.number("max-learners", 1),
+            learners_max: flags.number("max-learners", 0),
             lost_ms: flags.time_of_at_least("keyspace-lost-after", "1s"),
             hold_cluster_version: flags.switch("hold-cluster-version"),
             finalize_upgrade_after_ms: flags.time_of_at_least("finalize-upgrade-after", "1s"),
@@ -267,11 +287,13 @@ impl Config {
             memory_lock: flags.switch("memory-mlock"),
             initial_corrupt_check: on("InitialCorruptCheck"),
             request_bytes_max,
-            txn_ops_max: flags.number("max-txn-ops", 1),
+            txn_ops_max: flags.number("max-txn-ops", 0),
             concurrent_streams_max: flags.number("max-concurrent-streams", 1),
-            keepalive: Keepalive {
-                interval_ms: flags.time("grpc-keepalive-interval"),
-                timeout_ms: flags.time("grpc-keepalive-timeout"),
+            keepalive: {
+                let interval_ms = flags.time("grpc-keepalive-interval");
+                let timeout_ms = flags.time("grpc-keepalive-timeout");
+                // Either one switches the pings off.
+                Keepalive { interval_ms: if timeout_ms == 0 { 0 } else { interval_ms }, timeout_ms }
             },
             reuse_port: flags.switch("socket-reuse-port"),
             reuse_address: flags.switch("socket-reuse-address"),
@@ -301,10 +323,18 @@ impl Config {
                 flags.take(token, TokenOptions::Simple)
             },
             auth_token_ttl_ms: flags.number("auth-token-ttl", 1u64).saturating_mul(1000),
-            progress_interval_ms: flags
-                .time_of_at_least("watch-progress-notify-interval", PROGRESS_INTERVAL_MIN),
+            progress_interval_ms: match flags.time("watch-progress-notify-interval") {
+                ms @ PROGRESS_INTERVAL_MIN_MS.. => ms,
+                ms => {
+                    flags.warnings.push(format!(
+                        "--watch-progress-notify-interval={ms}ms is below the minimum: \
+                         {PROGRESS_INTERVAL_MIN_MS}ms is used"
+                    ));
+                    PROGRESS_INTERVAL_MIN_MS
+                }
+            },
             lease_checkpoints: on("LeaseCheckpoint"),
-            bcrypt_cost: match flags.number("bcrypt-cost", i64::MIN) {
+            bcrypt_cost: match flags.number("bcrypt-cost", i128::MIN) {
                 cost @ 4..=31 => cost as u32,
                 cost => {
                     let warning = format!("--bcrypt-cost={cost} is not from 4 to 31: 10 is used");
@@ -320,7 +350,16 @@ impl Config {
             warning_apply_ms: flags.time("warning-apply-duration"),
             warning_request_ms: flags.time("warning-unary-request-duration"),
             traces: traces(flags),
-            metrics_extensive: flags.choice("metrics", [("basic", false), ("extensive", true)]),
+            metrics_extensive: match flags.typed.value("metrics") {
+                "basic" => false,
+                "extensive" => true,
+                other => {
+                    let warning =
+                        format!("--metrics={other} is not basic or extensive: basic is used");
+                    flags.warnings.push(warning);
+                    false
+                }
+            },
         }
     }
 
@@ -366,7 +405,10 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
         ));
         tracing::level_filters::LevelFilter::INFO
     });
-    let format = flags.choice("log-format", [("json", Format::Json), ("console", Format::Console)]);
+    let format = match flags.typed.value("log-format") {
+        "" => Format::Json,
+        _ => flags.choice("log-format", [("json", Format::Json), ("console", Format::Console)]),
+    };
     if flags.typed.value("logger") != "zap" {
         flags.wrong("--logger has one value, which is zap: its lines are what is written");
     }
@@ -376,7 +418,7 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
             "default" | "stderr" => Output::Stderr,
             "stdout" => Output::Stdout,
             "systemd/journal" => Output::Journal,
-            path => Output::File(PathBuf::from(path)),
+            path => Output::File(PathBuf::from(path.strip_prefix("file://").unwrap_or(path))),
         };
         if !outputs.contains(&output) {
             outputs.push(output);
@@ -410,11 +452,17 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
 }
 
 fn traces(flags: &mut Checks<'_>) -> Option<TraceOptions> {
-    let per_million = flags.number("distributed-tracing-sampling-rate", 0);
-    if per_million > 1_000_000 {
-        flags.wrong("--distributed-tracing-sampling-rate is out of a million: it is larger");
+    let rate = flags.number("distributed-tracing-sampling-rate", i64::MIN);
+    if !flags.switch("enable-distributed-tracing") {
+        return None;
     }
-    flags.switch("enable-distributed-tracing").then(|| TraceOptions {
+    let per_million = rate.try_into().ok().filter(|rate| *rate <= 1_000_000);
+    let per_million = flags.take(
+        per_million
+            .ok_or(format!("--distributed-tracing-sampling-rate={rate} is not from 0 to 1000000")),
+        0,
+    );
+    Some(TraceOptions {
         address: flags.text("distributed-tracing-address"),
         service_name: flags.text("distributed-tracing-service-name"),
         instance_id: flags.text("distributed-tracing-instance-id"),
@@ -426,7 +474,8 @@ fn traces(flags: &mut Checks<'_>) -> Option<TraceOptions> {
 fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
     let text = flags.typed.value("auto-compaction-retention");
     match flags.typed.value("auto-compaction-mode") {
-        "periodic" => {
+        "periodic" | "revision" | "" if text.is_empty() => None,
+        "periodic" | "" => {
             let ms = match text.parse::<u64>() {
                 Ok(hours) => hours.saturating_mul(3_600_000),
                 Err(_) => flags.time("auto-compaction-retention"),
@@ -434,7 +483,18 @@ fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
             (ms > 0).then_some(Retention::Time { ms })
         }
         "revision" => {
-            let count = flags.number("auto-compaction-retention", 0);
+            // Always decimal. etcd takes a duration here too, and counts its nanoseconds.
+            let count = text.parse::<u64>().ok().or_else(|| {
+                let count = nanos_or_zero(text)?;
+                flags.warnings.push(format!(
+                    "--auto-compaction-retention={text} keeps {count} revisions: for a duration, \
+                     set --auto-compaction-mode=periodic"
+                ));
+                Some(count)
+            });
+            let count = count.and_then(|count| count.try_into().ok());
+            let why = format!("--auto-compaction-retention={text} is not a number of revisions");
+            let count = flags.take(count.ok_or(why), 0);
             (count > 0).then_some(Retention::Revisions(count))
         }
         other => {
@@ -473,7 +533,8 @@ fn gates(flags: &mut Checks<'_>) -> BTreeSet<&'static str> {
     }
     let mut idle = Vec::new();
     for part in flags.list("feature-gates") {
-        let Some((name, Some(on))) = part.split_once('=').map(|(name, on)| (name, truth(on)))
+        let Some((name, Some(on))) =
+            part.split_once('=').map(|(name, on)| (name.trim(), truth(on.trim())))
         else {
             flags.wrong(format!("--feature-gates: {part} is not name=true or name=false"));
             continue;
@@ -511,7 +572,7 @@ pub(super) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
         let Some((name, url)) = part.split_once('=').filter(|(name, _)| !name.is_empty()) else {
             return wrong(format!("--initial-cluster: \"{part}\" is not name=URL"));
         };
-        let urls = url.split(',').map(Url::parse).collect::<Result<Vec<Url>, String>>();
+        let urls = url.split(',').map(parse_url).collect::<Result<Vec<Url>, String>>();
         for url in urls.map_err(|why| ConfigError(format!("--initial-cluster: {why}")))? {
             if let Some(other) = members.iter().find(|(_, urls)| urls.contains(&url)) {
                 return wrong(format!(
@@ -572,6 +633,35 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn zero_and_empty_mean_what_they_mean_in_etcd() {
+        let defaults = config(&[]).expect("valid");
+        for arg in [
+            "--snapshot-count=0",
+            "--snapshot-catchup-entries=0",
+            "--auth-token-ttl=0",
+            "--max-concurrent-streams=0",
+            "--watch-progress-notify-interval=0",
+            "--watch-progress-notify-interval=-1s",
+            "--warning-unary-request-duration=0s",
+            "--auto-compaction-mode=",
+            "--auto-compaction-retention=",
+            "--advertise-client-urls=",
+            "--initial-advertise-peer-urls=HTTP://localhost:2380",
+            "--log-level=",
+            "--log-level=INFO",
+            "--log-format=",
+            "--metrics=",
+            "--heartbeat-interval=0x64",
+            "--election-timeout=1_000",
+        ] {
+            assert_eq!(config(&[arg]).as_ref(), Ok(&defaults), "{arg}");
+        }
+        let with = |arg| config(&[arg]).expect(arg);
+        assert_eq!(with("--watch-progress-notify-interval=10ms").progress_interval_ms, 100);
+        assert_eq!(with("--grpc-keepalive-timeout=0").keepalive.interval_ms, 0);
+    }
+
+    #[test]
     fn quotas() {
         let quota = |v: &str| config(&["--quota-backend-bytes", v]).expect("valid").quota_bytes;
         assert_eq!((quota("-1"), quota("0"), quota("5")), (None, Some(2 << 30), Some(5)));
@@ -597,7 +687,6 @@ pub(super) mod tests {
             (&["--auto-compaction-mode=daily"], "say periodic or revision"),
             (&["--auto-compaction-retention=1d"], "is no time"),
             (&["--feature-gates=Nope=true"], "unrecognized feature gate: Nope"),
-            (&["--metrics=all"], "say basic or extensive"),
             (&["--listen-client-urls=http://127.0.0.1:1"], "--advertise-client-urls is required"),
             (&["--initial-advertise-peer-urls=http://:1"], "has no host"),
             (&["--election-timeout=499"], "at least as 5 times"),
@@ -606,7 +695,7 @@ pub(super) mod tests {
             (&["--max-txn-ops=x"], "--max-txn-ops=x is not a number"),
             (&["--initial-cluster-state=old"], "say new or existing"),
             (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "is greater than max"),
-            (&["--max-learners=0"], "it must be at least 1"),
+            (&["--max-learners=-1"], "is not a number that fits"),
             (&["--strict-reconfig-check=maybe"], "say true or false"),
             (&["--log-level=loud"], "--log-level=loud is unknown"),
             (&["--name=a=b"], "--name must not"),
@@ -643,7 +732,7 @@ pub(super) mod tests {
 
     #[test]
     fn all_mistakes_are_told_at_once() {
-        let args = ["--heartbeat-interval=x", "--metrics=all", "--listen-peer-urls=a,ftp://b:1"];
+        let args = ["--heartbeat-interval=x", "--log-format=\n", "--listen-peer-urls=a,ftp://b:1"];
         let error = config(&args).expect_err("four mistakes").to_string();
         assert_eq!(error.lines().count(), 4, "{error}");
     }

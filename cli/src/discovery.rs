@@ -39,7 +39,7 @@ impl Discovery {
         let service = flags.text("discovery-srv-name");
         let endpoints = flags.list("discovery-endpoints");
         let token = flags.text("discovery-token");
-        let is_listed = flags.typed.given("initial-cluster").is_some();
+        let is_listed = !flags.text("initial-cluster").is_empty();
         let ways = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
         if ways.iter().filter(|way| **way).count() > 1 {
             flags.wrong(

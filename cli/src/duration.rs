@@ -2,7 +2,7 @@
 
 /// Nanoseconds. None for what is no time, is below zero, or does not fit.
 pub fn nanos(text: &str) -> Option<u64> {
-    if text == "0" {
+    if text == "0" || text == "+0" {
         return Some(0);
     }
     let mut total = 0u64;
@@ -40,9 +40,17 @@ pub fn nanos(text: &str) -> Option<u64> {
     Some(total)
 }
 
+/// Like `nanos`, but a negative duration is valid and gives 0: etcd treats both as "off".
+pub fn nanos_or_zero(text: &str) -> Option<u64> {
+    match text.strip_prefix('-') {
+        Some(rest) => nanos(rest).filter(|_| !rest.starts_with('+')).map(|_| 0),
+        None => nanos(text),
+    }
+}
+
 /// Milliseconds, rounded up: what is more than nothing stays that.
 pub fn millis(text: &str) -> Option<u64> {
-    nanos(text).map(|nanos| nanos.div_ceil(1_000_000))
+    nanos_or_zero(text).map(|nanos| nanos.div_ceil(1_000_000))
 }
 
 /// In the largest unit that leaves nothing over.

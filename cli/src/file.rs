@@ -2,12 +2,24 @@
 //!
 //! Its keys are the flags' names; certificates, socket options and discovery have maps of their
 //! own. Times may be written as flags take them, or as nanoseconds, as etcd wants them. Keys that
-//! mean nothing are a warning, since etcd passes over them.
+//! mean nothing are a warning, since etcd passes over them. Letter case does not matter in keys; of
+//! two keys that differ only in case, the later one in byte order counts, as in etcd.
 
 use super::flags::{Typed, find, nearest};
-use super::table::Value;
-use yaml_rust2::yaml::Hash;
-use yaml_rust2::{Yaml, YamlLoader};
+use super::go_number::{octal_warning, yaml_integer};
+use super::table::{FORGOTTEN, Value};
+use super::yaml::{self, FILE_BYTES_MAX, Node};
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::Path;
+use std::rc::Rc;
+use yaml_rust2::Yaml;
+
+/// Unknown keys that the warning names, and characters of each.
+const UNKNOWN_NAMED_MAX: usize = 20;
+const UNKNOWN_CHARS_MAX: usize = 80;
+
+type Settings = BTreeMap<String, Rc<Node>>;
 
 /// The maps within, and what their keys are as flags.
 const MAPS: &[(&str, &[(&str, &str)])] = &[
@@ -39,6 +51,9 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
             ("trusted-ca-file", "peer-trusted-ca-file"),
         ],
     ),
+    // etcd has no key of its own for revocation lists, but takes the names of its Go fields.
+    ("clienttlsinfo", &[("crlfile", "client-crl-file")]),
+    ("peertlsinfo", &[("crlfile", "peer-crl-file")]),
     (
         "socket-options",
         &[("reuse-address", "socket-reuse-address"), ("reuse-port", "socket-reuse-port")],
@@ -65,11 +80,14 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
 
 /// What counts when the flags name a file: the file alone. A mistyped flag is a mistake all the
 /// same.
-pub fn read(path: &str, flags: Typed) -> Typed {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
-    let mut typed = text.and_then(|text| parse(&text)).unwrap_or_else(|why| {
+pub fn read(path: &Path, flags: Typed) -> Typed {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+    let parsed = read.map_err(|error| error.to_string()).and_then(|_| parse(bytes));
+    let mut typed = parsed.unwrap_or_else(|why| {
         let mut nothing = Typed::default();
-        nothing.problems.push(format!("--config-file={path}: {why}"));
+        nothing.problems.push(format!("--config-file={}: {why}", path.display()));
         nothing
     });
     typed.judge();
@@ -79,29 +97,37 @@ pub fn read(path: &str, flags: Typed) -> Typed {
 }
 
 /// What the file sets. `Err` says why it cannot be read.
-pub fn parse(text: &str) -> Result<Typed, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|error| error.to_string())?;
+pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
+    let document = yaml::parse(bytes.as_ref())?;
     let mut typed = Typed::default();
-    let settings = match documents.first() {
-        None | Some(Yaml::Null) => return Ok(typed),
-        Some(Yaml::Hash(settings)) => settings,
-        Some(_) => return Err("it is no list of \"flag: value\"".to_string()),
+    let settings = match &*document {
+        Node::Null => return Ok(typed),
+        Node::Map(settings) => settings,
+        _ => return Err("it is no list of \"flag: value\"".to_string()),
     };
     let mut unknown = Vec::new();
     for (key, value) in settings {
-        let key = plain(key).unwrap_or_default();
+        let key = key.to_lowercase();
         let Some(map) = MAPS.iter().find(|(map, _)| *map == key) else {
             set(&mut typed, &key, &key, value, &mut unknown);
             continue;
         };
-        match value {
-            Yaml::Hash(inner) => set_below(&mut typed, map, "", inner, &mut unknown),
-            Yaml::Null => {}
+        match &**value {
+            Node::Map(inner) => set_below(&mut typed, map, "", inner, &mut unknown),
+            Node::Null => {}
             _ => typed.problems.push(format!("{key} must have settings of its own below it")),
         }
     }
     if !unknown.is_empty() {
-        typed.warnings.push(format!("unrecognized keys in --config-file: {}", unknown.join(", ")));
+        let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match nearest(path) {
+            Some(near) if !path.contains('.') => format!("{path} (is {near} meant?)"),
+            _ => path.clone(),
+        });
+        let mut named: Vec<String> = named.collect();
+        if unknown.len() > named.len() {
+            named.push(format!("and {} more", unknown.len() - named.len()));
+        }
+        typed.warnings.push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
     }
     // With flags, who says where to listen must say what is advertised; in a file the default
     // stands.
@@ -118,14 +144,14 @@ fn set_below(
     typed: &mut Typed,
     map: &(&str, &[(&str, &str)]),
     within: &str,
-    settings: &Hash,
+    settings: &Settings,
     unknown: &mut Vec<String>,
 ) {
     for (key, value) in settings {
-        let key = format!("{within}{}", plain(key).unwrap_or_default());
+        let key = format!("{within}{}", key.to_lowercase());
         let deeper = format!("{key}.");
-        match value {
-            Yaml::Hash(settings) if map.1.iter().any(|(name, _)| name.starts_with(&deeper)) => {
+        match &**value {
+            Node::Map(settings) if map.1.iter().any(|(name, _)| name.starts_with(&deeper)) => {
                 set_below(typed, map, &deeper, settings, unknown);
             }
             value => {
@@ -136,49 +162,68 @@ fn set_below(
     }
 }
 
-/// Sets a flag to what stands at `path`. Null and empty texts leave the default.
-fn set(typed: &mut Typed, flag: &str, path: &str, value: &Yaml, unknown: &mut Vec<String>) {
+/// Sets a flag to what stands at `path`. Null leaves the default, and so do most empty strings.
+fn set(typed: &mut Typed, flag: &str, path: &str, value: &Node, unknown: &mut Vec<String>) {
     // One key of etcd's is spelled unlike its flag.
-    let flag = match flag {
+    let name = match flag {
         "experimental-snapshot-catch-up-entries" => "snapshot-catchup-entries",
         flag => flag,
     };
-    let kind = find(flag).map(|flag| flag.value);
+    let Some(flag) = find(name) else {
+        if *value != Node::Null && !FORGOTTEN.contains(&name) {
+            unknown.push(path.chars().take(UNKNOWN_CHARS_MAX).collect());
+        }
+        return;
+    };
     let text = match value {
-        Yaml::Null => return,
-        Yaml::Integer(nanos) if kind == Some(Value::Named("TIME")) => Some(format!("{nanos}ns")),
-        Yaml::Array(parts) => {
-            let parts: Option<Vec<String>> = parts.iter().map(plain).collect();
+        Node::Null => return,
+        Node::List(parts) => {
+            let parts: Option<Vec<String>> = parts.iter().map(|part| string(part)).collect();
+            // A common name may contain a comma: "Example, Inc."
+            if let (Some(parts), "peer-cert-allowed-cn") = (&parts, flag.name) {
+                typed.set_list(flag.name, parts.clone());
+                return;
+            }
             parts.map(|parts| parts.join(","))
         }
-        // Booleans of YAML 1.1, which etcd still understands.
-        Yaml::String(text) if kind == Some(Value::Switch) => Some(match text.as_str() {
-            "yes" | "Yes" | "YES" | "on" | "On" | "ON" => "true".to_string(),
-            "no" | "No" | "NO" | "off" | "Off" | "OFF" => "false".to_string(),
-            other => other.to_string(),
-        }),
-        value => plain(value),
-    };
-    match text {
-        None => typed.problems.push(format!("{path} must be a text, a number or a list of them")),
-        Some(text) if text.is_empty() => {}
-        Some(text) => {
-            if !typed.set(flag, text) {
-                unknown.push(match nearest(path) {
-                    Some(near) if !path.contains('.') => format!("{path} (is {near} meant?)"),
-                    _ => path.to_string(),
-                });
-            }
+        Node::Plain(text) | Node::Text(text) if flag.value == Value::Switch => {
+            Some(match text.as_str() {
+                "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => "true".to_string(),
+                "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => "false".to_string(),
+                other => other.to_string(),
+            })
         }
+        Node::Plain(text) if flag.value.is_integer() || flag.value.is_duration() => {
+            typed.warnings.extend(octal_warning(path, text));
+            let unit = if flag.value.is_duration() { "ns" } else { "" };
+            Some(yaml_integer(text).map_or_else(|| text.clone(), |it| format!("{it}{unit}")))
+        }
+        // etcd refuses a number in quotes, so it has no octal meaning to follow.
+        Node::Text(text) if flag.value.is_integer() => {
+            Some(text.parse::<i128>().map_or_else(|_| text.clone(), |it| it.to_string()))
+        }
+        value => string(value),
+    };
+    match (flag.name, text.as_deref()) {
+        (_, None) => {
+            typed.problems.push(format!("{path} must be a text, a number or a list of them"));
+        }
+        ("self-signed-cert-validity", Some("0")) => {}
+        // The cluster's and the members' ids are derived from the token, even an empty one.
+        (name, Some("")) if name != "initial-cluster-token" => {}
+        (name, Some(text)) => drop(typed.set(name, text.to_string())),
     }
 }
 
-/// A value that stands alone, as text.
-fn plain(value: &Yaml) -> Option<String> {
+/// A scalar where a string is expected. etcd refuses numbers and booleans there.
+fn string(value: &Node) -> Option<String> {
     match value {
-        Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),
-        Yaml::Integer(number) => Some(number.to_string()),
-        Yaml::Boolean(truth) => Some(truth.to_string()),
+        Node::Text(text) => Some(text.clone()),
+        Node::Plain(text) => Some(match Yaml::from_str(text) {
+            Yaml::Integer(number) => number.to_string(),
+            Yaml::Boolean(truth) => truth.to_string(),
+            _ => text.clone(),
+        }),
         _ => None,
     }
 }
@@ -251,6 +296,29 @@ discovery-config:
         assert_eq!((typed.given("name"), typed.given("max-learners")), (Some("a"), Some("2")));
         assert_eq!(parse("").expect("empty"), Typed::default());
         assert_eq!(parse("# nothing\n").expect("empty"), Typed::default());
+    }
+
+    #[test]
+    fn yaml_1_1_forms_have_etcds_meaning() {
+        for (text, flag, value) in [
+            ("\u{feff}data-dir: d", "data-dir", "d"),
+            ("Data-Dir: d", "data-dir", "d"),
+            ("name: b\nNAME: a", "name", "b"),
+            ("log-level: info\nlog-level: warn", "log-level", "warn"),
+            ("quota-backend-bytes: 8.589934592e+09", "quota-backend-bytes", "8589934592"),
+            ("snapshot-count: 1_0", "snapshot-count", "10"),
+            ("snapshot-count: 010", "snapshot-count", "8"),
+            ("snapshot-count: '010'", "snapshot-count", "10"),
+            ("grpc-keepalive-timeout: 2e9", "grpc-keepalive-timeout", "2000000000ns"),
+            ("pre-vote: n", "pre-vote", "false"),
+            ("x: &x {name: a}\n<<: *x", "name", "a"),
+            ("ClientTLSInfo: {CRLFile: c}", "client-crl-file", "c"),
+        ] {
+            let typed = parse(text).expect(text);
+            assert_eq!((typed.given(flag), typed.problems.len()), (Some(value), 0), "{text}");
+        }
+        let typed = parse("peer-transport-security: {allowed-cn: ['A, Inc.', b]}").expect("YAML");
+        assert_eq!(typed.list("peer-cert-allowed-cn"), ["A, Inc.", "b"]);
     }
 
     #[test]

@@ -13,8 +13,10 @@ use super::Exit;
 use super::duration::nanos;
 use super::table::{FORGOTTEN, Flag, GROUPS, Part, V2, Value, flags};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
 
 /// Below this likeness (0 to 1) a known name is no guess at what a typo meant.
 const LIKENESS_MIN: f64 = 0.8;
@@ -23,6 +25,10 @@ const LIKENESS_MIN: f64 = 0.8;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Typed {
     values: BTreeMap<&'static str, String>,
+    /// Paths that are not valid UTF-8; `values` has an approximation.
+    raw_paths: BTreeMap<&'static str, PathBuf>,
+    /// Lists from a file, whose elements may contain commas.
+    lists: BTreeMap<&'static str, Vec<String>>,
     /// What the operator should hear once the log is up.
     pub warnings: Vec<String>,
     /// Why it cannot be used, a sentence each.
@@ -40,11 +46,52 @@ impl Typed {
         self.given(name).unwrap_or_else(default)
     }
 
+    /// The value as a path; `None` if it is empty.
+    pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
+        let text = Some(self.value(name)).filter(|text| !text.is_empty());
+        self.raw_paths.get(name).cloned().or(text.map(PathBuf::from))
+    }
+    /// The value's elements, without empty ones.
+    pub(super) fn list(&self, name: &str) -> Vec<String> {
+        let split = || self.value(name).split(',').map(|part| part.trim().to_string()).collect();
+        let mut parts = self.lists.get(name).cloned().unwrap_or_else(split);
+        parts.retain(|part| !part.is_empty());
+        parts
+    }
+
+    pub(super) fn set_list(&mut self, name: &'static str, parts: Vec<String>) {
+        self.set(name, parts.join(","));
+        self.lists.insert(name, parts);
+    }
+
+    /// Sets a flag from an argument or a variable. Only a path need not be valid UTF-8.
+    fn set_raw(&mut self, name: &str, value: OsString) {
+        let Some(flag) = find(name) else { return };
+        let mut text = value.to_string_lossy().into_owned();
+        match (flag.name, self.given(flag.name)) {
+            // Each occurrence adds to the earlier ones.
+            ("feature-gates", Some(earlier)) => text = format!("{earlier},{text}"),
+            // An empty list of URLs changes nothing.
+            ("advertise-client-urls" | "initial-advertise-peer-urls", _) if text.is_empty() => {
+                text = self.value(flag.name).to_string();
+            }
+            _ => {}
+        }
+        self.set(name, text);
+        match (value.to_str(), flag.value.is_path()) {
+            (Some(_), _) => {}
+            (None, true) => drop(self.raw_paths.insert(flag.name, value.into())),
+            (None, false) => self.problems.push(format!("--{name}: {value:?} is not valid UTF-8")),
+        }
+    }
+
     /// Sets a flag by any of its names; false if nobody knows the name.
     pub fn set(&mut self, name: &str, value: String) -> bool {
         match find(name) {
             Some(flag) => {
                 self.values.insert(flag.name, value);
+                self.raw_paths.remove(flag.name);
+                self.lists.remove(flag.name);
                 true
             }
             None => FORGOTTEN.contains(&name),
@@ -147,30 +194,29 @@ pub fn parse(
             ),
         ));
     }
-    while let Some(arg) = args.next() {
-        let arg = match arg.into_string() {
-            Ok(arg) => arg,
-            Err(bad) => {
-                typed.problems.push(format!("{bad:?} is not valid UTF-8"));
-                continue;
-            }
-        };
+    // The flags as they were spelled.
+    let mut spelled = BTreeSet::new();
+    while let Some(raw) = args.next() {
+        let arg = raw.to_string_lossy();
         // `--` ends the flags, and the server takes no other arguments.
-        if arg == "--" && args.peek().is_none() {
+        if arg == "--" {
+            typed.problems.extend(args.by_ref().map(|arg| format!("{arg:?} is not a valid flag")));
             break;
         }
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
-            let is_asked = super::ctl::command().find_subcommand(&arg).is_some();
+            let is_asked = super::ctl::command().find_subcommand(&*arg).is_some();
             let hint =
                 if is_asked { format!(": is 'quorate ctl {arg}' meant?") } else { String::new() };
             typed.problems.push(format!("'{arg}' is not a valid flag{hint}"));
             continue;
         };
-        let (name, value) = match flag.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_string())),
-            None => (flag, None),
-        };
+        let name = flag.split('=').next().unwrap_or_default();
+        let value = raw.as_bytes().splitn(2, |byte| *byte == b'=').nth(1);
+        let value = value.map(|value| OsStr::from_bytes(value).to_owned());
         match name {
+            "version" if value.as_ref().and_then(|it| truth(it.to_str()?)) == Some(false) => {
+                continue;
+            }
             "version" => return Err(Exit::print(version())),
             "help" | "h" => return Err(Exit::print(help())),
             _ => {}
@@ -195,26 +241,25 @@ pub fn parse(
             // Go refuses `--switch false`, but earlier releases of Quorate accepted it.
             None if is_switch => args
                 .next_if(|next| next.to_str().and_then(truth).is_some())
-                .map_or_else(|| "true".to_string(), |next| next.to_string_lossy().into_owned()),
-            None => match args.next().map(OsString::into_string) {
-                Some(Ok(value)) => value,
-                Some(Err(bad)) => {
-                    typed.problems.push(format!("--{name}: {bad:?} is not valid UTF-8"));
-                    continue;
-                }
+                .unwrap_or_else(|| "true".into()),
+            None => match args.next() {
+                Some(value) => value,
                 None => {
                     typed.problems.push(format!("--{name} needs a value"));
                     continue;
                 }
             },
         };
-        typed.set(name, value);
+        spelled.insert(name.to_string());
+        typed.set_raw(name, value);
     }
     let env: Vec<(OsString, OsString)> = env.into_iter().collect();
-    let by_env = || env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
-    let by_env = || by_env().and_then(|(_, path)| Some(path.to_str()?.to_string()));
-    let file = typed.given("config-file").map(str::to_string).or_else(by_env);
-    if let Some(path) = file.filter(|path| !path.is_empty()) {
+    if typed.path("config-file").is_none()
+        && let Some((_, path)) = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE")
+    {
+        typed.set_raw("config-file", path.clone());
+    }
+    if typed.path("config-file").is_some() {
         let names = typed.values.keys().filter(|name| **name != "config-file");
         let beside: Vec<String> = names.map(|name| format!("--{name}")).collect();
         if !beside.is_empty() {
@@ -223,20 +268,20 @@ pub fn parse(
                 beside.join(", ")
             ));
         }
-        typed.values = BTreeMap::from([("config-file", path)]);
+        typed.values.retain(|name, _| *name == "config-file");
         return Ok(typed);
     }
-    add_env(&mut typed, env);
+    add_env(&mut typed, &spelled, env);
     typed.judge();
     Ok(typed)
 }
 
-fn add_env(typed: &mut Typed, env: impl IntoIterator<Item = (OsString, OsString)>) {
+fn add_env(typed: &mut Typed, spelled: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
     let names: BTreeMap<String, String> = names().map(|name| (env_name(&name), name)).collect();
     let by_flag: BTreeSet<&'static str> = typed.values.keys().copied().collect();
-    let mut set: Vec<(String, String)> = env
+    let mut set: Vec<(String, OsString)> = env
         .into_iter()
-        .filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)))
+        .filter_map(|(k, v)| Some((k.into_string().ok()?, v)))
         .filter(|(k, _)| k.starts_with("ETCD_"))
         .collect();
     // A name of today comes after the one that it had as an experiment, and so it counts.
@@ -247,7 +292,7 @@ fn add_env(typed: &mut Typed, env: impl IntoIterator<Item = (OsString, OsString)
             unknown.push(variable);
             continue;
         };
-        if find(name).is_some_and(|flag| by_flag.contains(flag.name)) {
+        if spelled.contains(name) {
             typed.problems.push(format!(
                 "conflicting environment variable \"{variable}\" is shadowed by corresponding \
                  command-line flag (either unset environment variable or disable flag)"
@@ -255,8 +300,13 @@ fn add_env(typed: &mut Typed, env: impl IntoIterator<Item = (OsString, OsString)
             continue;
         }
         // An empty variable is an unset one, as in etcd.
-        if !value.is_empty() {
-            typed.set(name, value);
+        match find(name).filter(|flag| by_flag.contains(flag.name)) {
+            _ if value.is_empty() => {}
+            // One has the experimental name, which is another flag to etcd.
+            Some(flag) => {
+                typed.warnings.push(format!("{variable} is ignored: --{} is set", flag.name))
+            }
+            None => typed.set_raw(name, value),
         }
     }
     if !unknown.is_empty() {

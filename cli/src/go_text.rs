@@ -1,6 +1,8 @@
 //! Text in Go's quotes, as etcd's tools write and read it.
 
+use std::ffi::OsString;
 use std::fmt::Write as _;
+use std::os::unix::ffi::OsStringExt as _;
 
 /// In double quotes, what cannot be printed escaped.
 pub fn quote(bytes: &[u8]) -> String {
@@ -32,8 +34,26 @@ pub fn quote(bytes: &[u8]) -> String {
     out + "\""
 }
 
+/// Escapes the characters that a terminal would act on, except those in `keep`: control characters,
+/// and the marks that reorder text.
+pub fn escape_controls(text: &str, keep: &[char]) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        let reorders = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (c.is_control() || reorders) && !keep.contains(&c) {
+            out.push_str(quote(c.encode_utf8(&mut [0; 4]).as_bytes()).trim_matches('"'));
+        } else {
+            out.push(c);
+        }
+    }
+    out
+}
+
 /// What stands in quotes at the beginning of the text, and what follows.
 pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
+    if let Some(raw) = text.strip_prefix('`') {
+        return raw.split_once('`').map(|(inside, rest)| (inside.into(), rest));
+    }
     let mut rest = text.strip_prefix('"')?;
     let mut out = Vec::new();
     loop {
@@ -77,23 +97,25 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// The words of a line, in double quotes, single ones or none. `None` if a quote is wrong.
-pub fn words(line: &str) -> Option<Vec<String>> {
+/// The words of a line, in double quotes, single ones or none. As in etcdctl, a quote that is never
+/// closed is skipped. `None` if double quotes contain an invalid escape.
+pub fn words(line: &str) -> Option<Vec<OsString>> {
+    let is_space = |c: char| c.is_ascii_whitespace();
     let mut words = Vec::new();
-    let mut rest = line.trim_start();
+    let mut rest = line.trim_start_matches(is_space);
     while let Some(first) = rest.chars().next() {
         let word;
         (word, rest) = match first {
-            '"' => unquote(rest)
-                .and_then(|(word, rest)| Some((String::from_utf8(word).ok()?, rest)))?,
-            '\'' => rest[1..].split_once('\'').map(|(word, rest)| (word.to_string(), rest))?,
+            '"' | '\'' if !rest[1..].contains(first) => (None, &rest[1..]),
+            '"' => unquote(rest).map(|(word, rest)| (Some(word), rest))?,
+            '\'' => rest[1..].split_once('\'').map(|(word, rest)| (Some(word.into()), rest))?,
             _ => {
-                let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
-                (rest[..end].to_string(), &rest[end..])
+                let end = rest.find(is_space).unwrap_or(rest.len());
+                (Some(rest[..end].into()), &rest[end..])
             }
         };
-        words.push(word);
-        rest = rest.trim_start();
+        words.extend(word.map(OsString::from_vec));
+        rest = rest.trim_start_matches(is_space);
     }
     Some(words)
 }
@@ -130,6 +152,8 @@ mod tests {
             words(r#" put k1 "a b"  'c "d"' --lease=1 "#),
             ["put", "k1", "a b", "c \"d\"", "--lease=1"]
         );
-        assert!(words("put 'a").is_empty() && words("").is_empty());
+        assert_eq!(words("put 'a"), ["put", "a"]);
+        assert_eq!(words(r#""\xff""#), [OsString::from_vec(vec![0xff])]);
+        assert!(words(r#"put "\q""#).is_empty() && words("").is_empty());
     }
 }

@@ -10,9 +10,14 @@
     reason = "the command line is the outermost shell: it runs in a real process only"
 )]
 
+// First, because its macros replace standard ones in the modules below.
+#[macro_use]
+mod terminal;
+
 pub mod alone;
 mod auth_token;
 mod checks;
+mod command_line;
 pub mod config;
 pub mod ctl;
 mod discovery;
@@ -21,6 +26,7 @@ mod duration;
 mod examples;
 mod file;
 pub mod flags;
+mod go_number;
 mod go_text;
 pub mod logging;
 mod manual;
@@ -33,6 +39,7 @@ mod story;
 mod systemd;
 mod table;
 pub mod utl;
+mod yaml;
 
 use quorate::types::version::{API_VERSION, ETCD_VERSION, QUORATE_VERSION};
 use std::ffi::OsString;
@@ -93,8 +100,8 @@ impl Exit {
     pub fn finish(self) -> std::process::ExitCode {
         use std::io::Write as _;
         // A closed pipe is the reader's choice; the code still tells how it went.
-        let _ = std::io::stdout().write_all(self.out.as_bytes());
-        let _ = std::io::stderr().write_all(self.err.as_bytes());
+        let _ = std::io::stdout().write_all(terminal::for_output(self.out).as_bytes());
+        terminal::write_error(&self.err);
         std::process::ExitCode::from(self.code)
     }
 }
@@ -114,14 +121,16 @@ pub fn server_config(
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(config::Config, Vec<String>), Exit> {
     let mut typed = flags::parse(args, env)?;
-    if let Some(path) = typed.given("config-file").map(str::to_string) {
+    if let Some(path) = typed.path("config-file") {
         typed = file::read(&path, typed);
     }
     let mut warnings = typed.warnings.clone();
     let checked = config::Config::new(&typed, &mut warnings);
     // The shell's word for a wrong call, and etcd's for settings that do not go together.
     let code = if typed.problems.is_empty() { 1 } else { 2 };
-    let mut problems = typed.problems;
+    let escaped = |text: &String| go_text::escape_controls(text, &[]);
+    let warnings = warnings.iter().map(escaped).collect();
+    let mut problems: Vec<String> = typed.problems.iter().map(escaped).collect();
     match checked {
         Ok(config) if problems.is_empty() => return Ok((config, warnings)),
         Ok(_) => {}

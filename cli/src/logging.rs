@@ -47,10 +47,10 @@ pub enum Output {
 
 /// etcd's level names. What is above error never happens here, so those show errors.
 pub fn level(name: &str) -> Option<LevelFilter> {
-    Some(match name {
+    Some(match name.to_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,
-        "info" => LevelFilter::INFO,
-        "warn" => LevelFilter::WARN,
+        "info" | "" => LevelFilter::INFO,
+        "warn" | "warning" => LevelFilter::WARN,
         "error" | "dpanic" | "panic" | "fatal" => LevelFilter::ERROR,
         _ => return None,
     })

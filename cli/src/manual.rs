@@ -7,6 +7,14 @@ use clap_complete::Shell;
 use std::io;
 use std::path::Path;
 
+#[derive(clap::Args)]
+pub struct Completion {
+    pub shell: Shell,
+    /// Accepted for etcdctl 3.4 and 3.5, without effect
+    #[arg(long, hide = true)]
+    no_descriptions: bool,
+}
+
 /// The server as its tools are described. Its flags are read by `flags`.
 fn server() -> Command {
     let arg = |heading: &'static str, flag: &Flag| {

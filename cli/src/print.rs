@@ -1,5 +1,7 @@
 //! How the tools print: as etcd's do.
 
+use crate::go_text::escape_controls;
+
 /// Sizes in powers of 1000, two digits.
 pub fn human_bytes(bytes: u64) -> String {
     let mut value = bytes as f64;
@@ -15,6 +17,8 @@ pub fn human_bytes(bytes: u64) -> String {
 
 /// Centred headers over cells that stand to the right.
 pub fn table(names: &[&str], rows: &[Vec<String>]) -> String {
+    let escaped = |row: &Vec<String>| row.iter().map(|cell| escape_controls(cell, &[])).collect();
+    let rows: &Vec<Vec<String>> = &rows.iter().map(escaped).collect();
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([names[column].chars().count()]).max().unwrap_or(0)

@@ -31,8 +31,10 @@ impl Rotation {
         let mut rotation =
             Rotation { file_bytes_max: 100 * MB, files_max: 0, days_max: 0, compress: false };
         let mut idle = Vec::new();
-        for (key, value) in settings {
-            let number = || value.as_u64().ok_or_else(|| wrong(format!("{key} is no number")));
+        for (key, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
+            // A negative limit is no limit, as 0 is.
+            let number = value.as_u64().or(value.as_i64().map(|_| 0));
+            let number = || number.ok_or_else(|| wrong(format!("{key} is no number")));
             // Go reads keys in any case.
             match key.to_lowercase().as_str() {
                 "maxsize" if number()? > 0 => {

@@ -66,9 +66,12 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
     }
     if config.memory_lock {
         use rustix::mm::{MlockAllFlags, mlockall};
-        mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(|error| {
-            format!("--memory-mlock: {error}: raise the limit of locked memory (ulimit -l)")
-        })?;
+        // Without ONFAULT, the address space that the allocator reserves would all become resident.
+        mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
+            |error| {
+                format!("--memory-mlock: {error}: raise the limit of locked memory (ulimit -l)")
+            },
+        )?;
     }
     let mut outcome = Ok(());
     tokio_backend::block_on(&runtime, std::pin::pin!(async { outcome = run(config, io).await }));
@@ -178,6 +181,9 @@ async fn serve_clients(
         }
         for address in server.addresses() {
             tracing::info!(%address, "ready to serve client requests");
+        }
+        for url in config.listen_client_urls.iter().filter(|url| url.scheme().is_unix()) {
+            tracing::info!(address = url.host(), "ready to serve client requests");
         }
         systemd::ready();
         let defragmented = defragment_at_start(handle.clone(), config.defrag_threshold_bytes);

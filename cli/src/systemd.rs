@@ -4,6 +4,8 @@
 use quorate::io::Io;
 use quorate::node::NodeHandle;
 use sd_notify::NotifyState;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// The member serves clients.
 pub fn ready() {
@@ -30,7 +32,22 @@ pub async fn watch(handle: &NodeHandle, io: &Io) {
 }
 
 fn tell(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
+    if let Err(error) = notify(state) {
         tracing::warn!(%error, "cannot notify systemd");
+    }
+}
+
+/// The library takes only a path, but `@name` is a socket in the abstract namespace.
+fn notify(state: NotifyState<'_>) -> std::io::Result<()> {
+    let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
+    match socket.as_encoded_bytes() {
+        [] => Ok(()),
+        [b'@', name @ ..] => {
+            let address = SocketAddr::from_abstract_name(name)?;
+            UnixDatagram::unbound()?
+                .send_to_addr(format!("{state}\n").as_bytes(), &address)
+                .map(drop)
+        }
+        _ => sd_notify::notify(&[state]),
     }
 }

@@ -25,6 +25,21 @@ pub enum Value {
     Named(&'static str),
 }
 
+impl Value {
+    pub fn is_integer(self) -> bool {
+        matches!(
+            self,
+            Value::Named("N" | "MS" | "BYTES" | "MB" | "OPS" | "ENTRIES" | "SECONDS" | "YEARS")
+        )
+    }
+    pub fn is_duration(self) -> bool {
+        self == Value::Named("TIME")
+    }
+    pub fn is_path(self) -> bool {
+        matches!(self, Value::Named("FILE" | "DIR"))
+    }
+}
+
 /// What a flag does here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
@@ -96,6 +111,8 @@ pub const FORGOTTEN: &[&str] = &[
     "peer-heartbeat-interval",
     "retry-interval",
     "snapshot",
+    "test.coverprofile",
+    "test.outputdir",
     "v",
     "vv",
 ];

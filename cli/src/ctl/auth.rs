@@ -1,7 +1,8 @@
 //! `auth`, `user` and `role`.
 
 use super::page::{Forms, Page};
-use super::{Asker, Ctl, Done, Failure, prefix_end};
+use super::password::{self, Input};
+use super::{Asker, Ctl, Done, Failure, Typing, prefix_end};
 use crate::go_text;
 use clap::{ArgAction, Subcommand};
 use quorate::api::proto::authpb::permission::Type;
@@ -95,7 +96,7 @@ pub enum Role {
     /// Let a role read, write or readwrite a key, or the keys in [KEY, END)
     GrantPermission {
         #[arg(value_name = "ROLE TYPE KEY [END]")]
-        args: Vec<String>,
+        args: Vec<Typing>,
         /// All keys that begin with KEY
         #[arg(long)]
         prefix: bool,
@@ -106,7 +107,7 @@ pub enum Role {
     /// Take back what was granted for a key, or for the keys in [KEY, END)
     RevokePermission {
         #[arg(value_name = "ROLE KEY [END]")]
-        args: Vec<String>,
+        args: Vec<Typing>,
         /// All keys that begin with KEY
         #[arg(long)]
         prefix: bool,
@@ -163,7 +164,7 @@ pub async fn enable(client: &mut AuthClient<Asker>) -> Done {
     Ok(())
 }
 
-/// From the terminal twice, or a line of standard input.
+/// Asked for twice, or one line of standard input without a prompt.
 fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
     if !interactive {
         let mut line = String::new();
@@ -171,7 +172,7 @@ fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
         return Ok(line.trim().to_string());
     }
     let ask = |prompt: String| {
-        rpassword::prompt_password(prompt)
+        password::ask(&prompt, Input::Free)
             .map_err(|error| Failure::usage(format!("failed to ask password: {error}")))
     };
     let password = ask(format!("Password of {name}: "))?;
@@ -311,7 +312,7 @@ impl Role {
                 if range.is_empty() {
                     return Err(grant_usage());
                 }
-                let perm_type = match kind.to_uppercase().as_str() {
+                let perm_type = match kind.to_string().to_uppercase().as_str() {
                     "READ" => Type::Read,
                     "WRITE" => Type::Write,
                     "READWRITE" => Type::Readwrite,
@@ -320,7 +321,7 @@ impl Role {
                 let (key, range_end) = permitted(range, *prefix, *from_key)?;
                 let (perm_type, key, range_end) = (perm_type as i32, key.into(), range_end.into());
                 let perm = Some(Permission { perm_type, key, range_end });
-                let request = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm };
+                let request = pb::AuthRoleGrantPermissionRequest { name: role.to_string(), perm };
                 let reply = ctl.auth().await?.role_grant_permission(request).await?.into_inner();
                 ctl.told(&reply, format_args!("Role {role} updated"))
             }
@@ -331,7 +332,7 @@ impl Role {
                 }
                 let (key, end) = permitted(range, *prefix, *from_key)?;
                 let request = pb::AuthRoleRevokePermissionRequest {
-                    role: role.clone(),
+                    role: role.to_string(),
                     key: key.into(),
                     range_end: end.clone().into(),
                 };
@@ -360,11 +361,11 @@ fn revoke_usage() -> Failure {
 }
 
 /// A permission's range; its end is empty for one key.
-fn permitted(args: &[String], prefix: bool, from_key: bool) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+fn permitted(args: &[Typing], prefix: bool, from_key: bool) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     if prefix && from_key {
         return Err(Failure::usage("--from-key and --prefix flags are mutually exclusive"));
     }
-    let key = args[0].clone().into_bytes();
+    let key = args[0].0.clone();
     let end = match args.get(1) {
         // No key is empty: from the first that there can be.
         _ if key.is_empty() => {
@@ -376,7 +377,7 @@ fn permitted(args: &[String], prefix: bool, from_key: bool) -> Result<(Vec<u8>, 
         Some(_) if from_key => {
             return Err(Failure::usage("unexpected endkey argument with --from-key flag"));
         }
-        Some(end) => end.clone().into_bytes(),
+        Some(end) => end.0.clone(),
         None if prefix => prefix_end(&key),
         None if from_key => vec![0],
         None => Vec::new(),

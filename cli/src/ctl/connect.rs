@@ -1,8 +1,10 @@
 //! How the client gets through to a member: with certificates where the endpoint wants them.
 
+use super::address::{Address, Scheme};
+use super::password::{self, Input};
 use super::{BAD_CONNECTION, Failure, text};
 use crate::discovery;
-use crate::duration::nanos;
+use crate::duration::nanos_or_zero;
 use crate::progress::Progress;
 use bytes::Bytes;
 use clap::{ArgAction, Args};
@@ -11,10 +13,12 @@ use hyper_util::rt::TokioIo;
 use quorate::api::naming::KEYSPACE_HEADER;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate::api::proto::quorate::KeyspaceListRequest;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::io::sockets::{self, Place};
 use quorate::tls::stream::{Ahead, Stream};
 use quorate::tls::{Port, Side, TlsOptions};
-use quorate::types::url::Url;
+use quorate::types::keyspace::DEFAULT_KEYSPACE;
 use std::fmt;
 use std::future::Future;
 use std::io;
@@ -34,6 +38,10 @@ use tonic::transport::{Channel, Endpoint};
 /// Of a page; metrics of many keyspaces are long.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
+/// etcd closes a silent connection that is pinged more often than every 5 s. gRPC's Go client has this minimum too.
+const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
+/// What gRPC's Go client uses for a `--keepalive-timeout` of 0.
+const KEEPALIVE_TIMEOUT_UNSET: Duration = Duration::from_secs(20);
 /// Between two attempts to reach a member that does not answer yet.
 pub const RETRY: Duration = Duration::from_millis(200);
 
@@ -41,7 +49,7 @@ pub const RETRY: Duration = Duration::from_millis(200);
 pub struct Connection {
     /// Members to ask, separated by commas
     #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
-    #[arg(env = "ETCDCTL_ENDPOINTS")]
+    #[arg(env = "ETCDCTL_ENDPOINTS", value_parser = endpoint)]
     pub endpoints: Vec<String>,
     /// Ask DNS for the members of this domain
     #[arg(short = 'd', long, global = true, env = "ETCDCTL_DISCOVERY_SRV")]
@@ -59,23 +67,23 @@ pub struct Connection {
     #[arg(env = "ETCDCTL_DIAL_TIMEOUT")]
     pub dial_timeout: Duration,
     /// Until a command is given up, as 5s or 1m; a number alone is seconds
-    #[arg(long, global = true, default_value = "5s", value_parser = timeout)]
+    #[arg(long, global = true, default_value = "5s", value_parser = time)]
     #[arg(env = "ETCDCTL_COMMAND_TIMEOUT")]
     pub command_timeout: Duration,
-    /// Between two looks whether a silent connection still stands
-    #[arg(long, global = true, default_value = "2s", value_parser = timeout, hide = true)]
+    /// Time between pings on a silent connection, at least 10s; 0 is no pings
+    #[arg(long, global = true, default_value = "2s", value_parser = time, hide = true)]
     #[arg(env = "ETCDCTL_KEEPALIVE_TIME")]
     pub keepalive_time: Duration,
     /// Until a connection that does not answer is given up
-    #[arg(long, global = true, default_value = "6s", value_parser = timeout, hide = true)]
+    #[arg(long, global = true, default_value = "6s", value_parser = time, hide = true)]
     #[arg(env = "ETCDCTL_KEEPALIVE_TIMEOUT")]
     pub keepalive_timeout: Duration,
     /// Taken from etcdctl and without effect: requests and answers may be of any size
     #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_REQUEST_BYTES")]
-    pub max_request_bytes: Option<u64>,
+    pub max_request_bytes: Option<i64>,
     /// The same
     #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_RECV_BYTES")]
-    pub max_recv_bytes: Option<u64>,
+    pub max_recv_bytes: Option<i64>,
     /// false: with certificates, even if none is named
     #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
     #[arg(require_equals = true, default_missing_value = "true")]
@@ -150,10 +158,15 @@ impl fmt::Debug for Secret {
     }
 }
 
-fn time(text: &str) -> Result<Duration, String> {
+/// etcdctl reads the list as CSV, and trims each element.
+fn endpoint(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.trim().trim_matches('"').to_string())
+}
+
+pub fn time(text: &str) -> Result<Duration, String> {
     // More could not be added to the clock.
     let seconds = text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
-    let time = seconds.or_else(|| nanos(text).map(Duration::from_nanos));
+    let time = seconds.or_else(|| nanos_or_zero(text).map(Duration::from_nanos));
     time.ok_or_else(|| "say 5s, 1m or 500ms".to_string())
 }
 pub fn timeout(text: &str) -> Result<Duration, String> {
@@ -241,11 +254,13 @@ impl Connection {
         Ok(found.iter().map(ToString::to_string).collect())
     }
 
-    /// Asks at the terminal for a password that was not typed.
-    pub fn ask_password(&mut self, prompt: &str) -> Result<(), Failure> {
-        let is_missing = self.user.as_ref().is_some_and(|Secret(user)| !user.contains(':'));
-        if is_missing && self.password.is_none() && self.auth_jwt_token.is_none() {
-            self.password = Some(Secret(rpassword::prompt_password(prompt)?));
+    /// Asks for a password that was not given.
+    pub fn ask_password(&mut self, prompt: &str, input: Input) -> Result<(), Failure> {
+        let Some(Secret(user)) = &self.user else { return Ok(()) };
+        if user.contains(':') {
+            self.password.take_if(|Secret(password)| password.is_empty());
+        } else if self.password.is_none() && self.auth_jwt_token.is_none() {
+            self.password = Some(Secret(password::ask(prompt, input)?));
         }
         Ok(())
     }
@@ -291,9 +306,15 @@ impl Connection {
         answers_within: Option<Duration>,
         until: Instant,
     ) -> Result<Asker, Failure> {
+        if answers_within == Some(Duration::ZERO) {
+            return Err("context deadline exceeded (--command-timeout is 0)".to_string().into());
+        }
+        // As in etcdctl, a malformed endpoint does not keep the others from being used.
+        let is_valid = |endpoint: &&String| Address::parse(endpoint).is_ok();
+        let has_valid = endpoints.iter().any(|endpoint| is_valid(&endpoint));
         loop {
             let mut attempts = JoinSet::new();
-            for endpoint in endpoints {
+            for endpoint in endpoints.iter().filter(|it| !has_valid || is_valid(it)) {
                 let (place, connect) = self.dialer(endpoint, Port::Clients)?;
                 let place = answers_within.into_iter().fold(place, Endpoint::timeout);
                 attempts.spawn(async move { place.connect_with_connector(connect).await });
@@ -316,6 +337,7 @@ impl Connection {
         let value = |text: &str| HeaderValue::from_str(text).map_err(|error| error.to_string());
         let keyspace = self.keyspace.as_deref().map(value).transpose()?;
         let asker = Asker { channel, token: None, keyspace };
+        self.check_keyspaces_exist(&asker).await?;
         let token = |text: &str| Ok(Asker { token: Some(value(text)?), ..asker.clone() });
         if let Some(Secret(signed)) = &self.auth_jwt_token {
             return token(signed);
@@ -335,37 +357,63 @@ impl Connection {
         }
     }
 
+    /// etcd ignores the header that names a keyspace, and would use its only one.
+    async fn check_keyspaces_exist(&self, asker: &Asker) -> Result<(), Failure> {
+        let name =
+            self.keyspace.as_ref().filter(|name| !["", DEFAULT_KEYSPACE].contains(&&name[..]));
+        let Some(name) = name else { return Ok(()) };
+        // Quorate refuses this at once within a named keyspace, but it knows the method.
+        let mut client = KeyspacesClient::new(asker.clone());
+        let asked = client.list(KeyspaceListRequest { name: name.clone() });
+        match tokio::time::timeout(self.wait_limit(), asked).await {
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(format!(
+                "--keyspace={name}: the server has no keyspaces, as it is not Quorate; leave out the \
+                 flag and QUORATE_KEYSPACE to use its only one"
+            )
+            .into()),
+            // The connection failed, so the server is still unknown.
+            Ok(Err(status)) if std::error::Error::source(&status).is_some() => Err(status.into()),
+            Ok(_) => Ok(()),
+            Err(_) => Err("context deadline exceeded".to_string().into()),
+        }
+    }
+
+    /// The longer of the two timeouts, or no limit if both are 0.
+    fn wait_limit(&self) -> Duration {
+        let limit = self.command_timeout.max(self.dial_timeout);
+        if limit.is_zero() { Duration::MAX } else { limit }
+    }
+
     /// How to get to an endpoint.
     fn dialer(&self, endpoint: &str, port: Port) -> Result<(Endpoint, Connect), Failure> {
-        let is_secure =
+        let Address { place, scheme, server_name, authority } = Address::parse(endpoint)?;
+        let asks_for_tls =
             self.cacert.is_some() || self.cert_file.is_some() || !self.insecure_transport;
-        let url = match endpoint.contains("://") {
-            true => endpoint.to_string(),
-            false => format!("{}://{endpoint}", if is_secure { "https" } else { "http" }),
+        let is_tls = match scheme {
+            Scheme::Unstated => asks_for_tls || self.insecure_skip_tls_verify,
+            stated => stated == Scheme::Tls,
         };
-        let url = Url::parse(&url)?;
-        let side = url.scheme().is_secure().then(|| self.side(port)).transpose()?;
-        let place = match url.scheme().is_unix() {
-            true => Place::Unix(url.host().to_string()),
-            false => Place::Tcp(url.authority()),
-        };
-        let host = match (&self.discovery_srv, url.scheme().is_unix()) {
-            (Some(domain), _) => domain.clone(),
-            (None, true) => "localhost".to_string(),
-            (None, false) => url.host().to_string(),
-        };
+        let side = is_tls.then(|| self.side(port)).transpose()?;
+        // Neither case promises an authenticated server on a network: a local socket, or
+        // --insecure-skip-tls-verify alone, which means plaintext to etcdctl 3.5 and TLS to 3.6.
+        let may_be_plain =
+            scheme == Scheme::Unstated && (matches!(place, Place::Unix(_)) || !asks_for_tls);
+        let host = self.discovery_srv.clone().unwrap_or(server_name);
         // What stands here is only said, not dialed.
-        let made = Endpoint::from_shared(format!("http://{}", url.host()));
-        let made = made
-            .map_err(|error| error.to_string())?
+        let mut made = Endpoint::from_shared(format!("http://{authority}"))
+            .map_err(|error| format!("endpoint {endpoint:?}: {error}"))?
             // Streams that are not read for a while must not use up the window of the others.
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keep_alive_interval(self.keepalive_time)
-            .keep_alive_timeout(self.keepalive_timeout);
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        if !self.keepalive_time.is_zero() {
+            let timeout = Some(self.keepalive_timeout).filter(|timeout| !timeout.is_zero());
+            made = made
+                .http2_keep_alive_interval(self.keepalive_time.max(KEEPALIVE_TIME_MIN))
+                .keep_alive_timeout(timeout.unwrap_or(KEEPALIVE_TIMEOUT_UNSET));
+        }
         // None at all is as long as the command may take.
         let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
-        let made = made.connect_timeout(limit.unwrap_or(self.command_timeout));
-        Ok((made, Connect { place, host, side }))
+        let made = made.connect_timeout(limit.unwrap_or(self.wait_limit()));
+        Ok((made, Connect { place, host, side, may_be_plain }))
     }
 
     fn side(&self, port: Port) -> Result<Arc<Side>, String> {
@@ -384,7 +432,10 @@ impl Connection {
     pub async fn page(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
         // A port of peers is one where nobody speaks of HTTP/2.
         let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
-        let host = connect.host.clone();
+        let host = match &self.discovery_srv {
+            Some(domain) => domain.clone(),
+            None => Address::parse(endpoint)?.authority,
+        };
         let read = async {
             let mut stream = connect.call(Uri::default()).await?.into_inner();
             let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
@@ -418,6 +469,8 @@ struct Connect {
     /// What the member's certificate must cover.
     host: String,
     side: Option<Arc<Side>>,
+    /// Whether a server that does not speak TLS is used without it.
+    may_be_plain: bool,
 }
 
 impl Service<Uri> for Connect {
@@ -429,13 +482,16 @@ impl Service<Uri> for Connect {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, _: Uri) -> Self::Future {
-        let Connect { place, host, side } = self.clone();
+        let Connect { place, host, side, may_be_plain } = self.clone();
         Box::pin(async move {
-            let socket = sockets::dial(&place).await?;
-            Ok(TokioIo::new(match side {
-                Some(side) => side.dial(socket, &host).await?,
-                None => Stream::Plain(Ahead::new(socket)),
-            }))
+            if let Some(side) = side {
+                match side.dial(sockets::dial(&place).await?, &host).await {
+                    // A server with a bad certificate does speak TLS.
+                    Err(error) if may_be_plain && !error.to_string().contains("certificate") => {}
+                    outcome => return outcome.map(TokioIo::new),
+                }
+            }
+            Ok(TokioIo::new(Stream::Plain(Ahead::new(sockets::dial(&place).await?))))
         })
     }
 }

@@ -67,6 +67,9 @@ pub struct Get {
     /// Only what was changed at this revision or earlier
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     max_mod_rev: i64,
+    /// Receive the keys in chunks, with the RangeStream RPC
+    #[arg(long)]
+    stream: bool,
 }
 
 #[derive(Args)]
@@ -198,10 +201,10 @@ impl Get {
             serializable: is_serializable(&self.consistency)?,
             keys_only: self.keys_only,
             count_only: self.count_only,
-            min_mod_revision: self.min_mod_rev,
-            max_mod_revision: self.max_mod_rev,
-            min_create_revision: self.min_create_rev,
-            max_create_revision: self.max_create_rev,
+            min_mod_revision: self.min_mod_rev.max(0),
+            max_mod_revision: self.max_mod_rev.max(0),
+            min_create_revision: self.min_create_rev.max(0),
+            max_create_revision: self.max_create_rev.max(0),
         })
     }
 
@@ -213,7 +216,10 @@ impl Get {
         if self.print_value_only && ctl.write_out != "simple" {
             return Err(Failure::usage("print-value-only is only for `--write-out=simple`"));
         }
-        let reply = ctl.ask(request, async |kv, asked| kv.range(asked).await).await?.into_inner();
+        let reply = match self.stream {
+            true => ctl.ask(request, range_stream).await?.into_inner(),
+            false => ctl.ask(request, async |kv, asked| kv.range(asked).await).await?.into_inner(),
+        };
         if let Some(form) = self.form {
             return form.print(&reply.kvs);
         }
@@ -225,6 +231,23 @@ impl Get {
             })
         })
     }
+}
+
+/// Joins the chunks of a streamed range, so that it prints like any other and never in part.
+async fn range_stream(
+    kv: &mut KvClient<Asker>,
+    request: pb::RangeRequest,
+) -> Result<Response<pb::RangeResponse>, Status> {
+    let mut chunks = kv.range_stream(request).await?.into_inner();
+    let mut all = pb::RangeResponse::default();
+    while let Some(chunk) = chunks.message().await? {
+        let chunk = chunk.range_response.unwrap_or_default();
+        all.header = chunk.header.or(all.header);
+        all.kvs.extend(chunk.kvs);
+        all.more |= chunk.more;
+        all.count = all.count.max(chunk.count);
+    }
+    Ok(Response::new(all))
 }
 
 impl Put {
@@ -257,6 +280,10 @@ impl Put {
             ignore_value: self.ignore_value,
             ignore_lease: self.ignore_lease,
         })
+    }
+
+    pub fn reads_input(&self) -> bool {
+        self.args.len() == 1 && !self.ignore_value
     }
 
     pub async fn run(&self, ctl: &Ctl) -> Done {

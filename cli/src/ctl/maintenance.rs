@@ -9,6 +9,7 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate::api::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use std::path::PathBuf;
 use std::time::Instant;
 
 #[derive(Clone, Copy, Subcommand)]
@@ -24,6 +25,9 @@ pub struct Defrag {
     /// All members, wherever they are, instead of those of --endpoints
     #[arg(long)]
     cluster: bool,
+    /// Defragment the data directory of a stopped member instead, as `quorate utl defrag` does
+    #[arg(long)]
+    pub data_dir: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]

@@ -2,6 +2,7 @@
 
 use super::connect::{Connection, Secret};
 use super::keys::{self, Pages};
+use super::password::Input;
 use super::watch::{COMPACTED, Watches};
 use super::{Asker, Ctl, Done, Failure};
 use bytes::Bytes;
@@ -89,7 +90,7 @@ impl MakeMirror {
             command_timeout: ctl.connection.command_timeout,
             ..Connection::default()
         };
-        there.ask_password("Destination Password: ")?;
+        there.ask_password("Destination Password: ", Input::Free)?;
         let dest_prefix = match (&self.dest_prefix[..], self.no_dest_prefix) {
             ("", false) => &self.prefix,
             (given, _) => given,

@@ -11,6 +11,7 @@ macro_rules! say {
     };
 }
 
+mod address;
 mod auth;
 mod check;
 pub(super) mod connect;
@@ -27,6 +28,7 @@ mod maintenance;
 mod members;
 mod mirror;
 pub(super) mod page;
+pub(super) mod password;
 pub(super) mod snapshot;
 mod survey;
 mod top;
@@ -35,12 +37,13 @@ mod upgrade;
 mod watch;
 
 use super::utl::SnapshotFile;
-use super::{Exit, examples};
+use super::{Exit, command_line, examples, manual, terminal};
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connect::{Asker, Connection};
 use page::{Answer, Format, Forms};
+use password::Input;
 use quorate::io::biased_select;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Arguments;
@@ -164,7 +167,10 @@ enum Command {
     /// Print the version
     Version,
     /// Print a script that completes commands in a shell
-    Completion { shell: clap_complete::Shell },
+    Completion(manual::Completion),
+    /// Print the options of every command
+    #[command(hide = true)]
+    Options,
 }
 
 #[derive(Subcommand)]
@@ -199,7 +205,7 @@ impl Failure {
 
 fn say_line(line: Arguments<'_>) -> Done {
     use std::io::Write as _;
-    writeln!(std::io::stdout(), "{line}").map_err(Failure::from)
+    writeln!(std::io::stdout(), "{}", terminal::for_output(line.to_string())).map_err(Failure::from)
 }
 
 impl From<Status> for Failure {
@@ -286,6 +292,8 @@ fn meant<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
 
 /// What a tool was asked for; or its help, or what is wrong with the line.
 pub(super) fn read<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) -> Result<T, Exit> {
+    let words = || args.iter().filter_map(|word| word.to_str());
+    let at = || words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
     parse_as(tool.clone(), &args).map_err(|error| match error.get(ContextKind::InvalidSubcommand) {
         // As in etcd's tools, a command without the word that has to follow is a question.
         _ if !error.use_stderr()
@@ -293,9 +301,11 @@ pub(super) fn read<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) 
         {
             Exit::print(error.to_string())
         }
+        _ if error.kind() == ErrorKind::MissingSubcommand => {
+            Exit::print(at().clone().render_help().to_string())
+        }
         Some(typed) if error.kind() == ErrorKind::InvalidSubcommand => {
-            let words = || args.iter().filter_map(|word| word.to_str());
-            let at = words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
+            let at = at();
             let (typed, known) =
                 (typed.to_string(), at.get_subcommands().map(|one| one.get_name()));
             let (name, meant) = (at.get_name(), meant(&typed, known));
@@ -312,7 +322,8 @@ fn parse<T: CommandFactory + FromArgMatches>(
     parse_as(T::command(), args)
 }
 
-/// As Go's flags do, a switch takes a value if it is given one: `--prefix=false`.
+/// As Go's flags do, a switch takes a value if it is given one (`--prefix=false`), and the last
+/// of a repeated flag counts.
 fn parse_as<T: FromArgMatches>(
     command: clap::Command,
     args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
@@ -337,22 +348,36 @@ fn parse_as<T: FromArgMatches>(
                 .default_missing_value("true")
                 .hide_default_value(true)
                 .hide_possible_values(true),
+            _ if arg.get_value_parser().type_id() == std::any::TypeId::of::<bool>() => {
+                arg.value_parser(BoolishValueParser::new())
+            }
             _ => arg,
         });
         names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
     }
-    T::from_arg_matches(&with_values(command).try_get_matches_from(args)?)
+    let args = command_line::normalize(&command, args.into_iter().map(Into::into).collect());
+    T::from_arg_matches(&with_values(command).args_override_self(true).try_get_matches_from(args)?)
 }
 
 impl Typed {
     fn run(mut self, version: &str) -> Done {
         self.ctl.format = Format::named(&self.ctl.write_out)?;
-        let is_offline = matches!(
-            self.command,
-            Command::Version | Command::Completion { .. } | Command::Snapshot(Snapshot::File(_))
-        );
-        if !is_offline {
-            self.ctl.connection.ask_password("Password: ")?;
+        let input = match &self.command {
+            Command::Version
+            | Command::Completion(_)
+            | Command::Options
+            | Command::Snapshot(Snapshot::File(_)) => None,
+            Command::Defrag(defrag) if defrag.data_dir.is_some() => None,
+            Command::Put(put) if put.reads_input() => Some(Input::InUse),
+            Command::Watch(watch) if watch.interactive => Some(Input::InUse),
+            Command::User(auth::User::Add { interactive: false, .. })
+            | Command::User(auth::User::Passwd { interactive: false, .. })
+            | Command::Txn(_)
+            | Command::Lock(_) => Some(Input::InUse),
+            _ => Some(Input::Free),
+        };
+        if let Some(input) = input {
+            self.ctl.connection.ask_password("Password: ", input)?;
         }
         let ctl = &self.ctl;
         if ctl.debug {
@@ -373,15 +398,13 @@ impl Typed {
             Command::MoveLeader(moved) => wait_for(Box::pin(moved.run(ctl))),
             Command::Endpoint(endpoint) => wait_for(Box::pin(endpoint.run(ctl))),
             Command::Alarm(alarm) => wait_for(Box::pin(alarm.run(ctl))),
-            Command::Defrag(defrag) => wait_for(Box::pin(defrag.run(ctl))),
+            Command::Defrag(defrag) => match &defrag.data_dir {
+                Some(data_dir) => finish(super::utl::defrag(data_dir)?),
+                None => wait_for(Box::pin(defrag.run(ctl))),
+            },
             Command::Downgrade(downgrade) => wait_for(Box::pin(downgrade.run(ctl))),
             Command::Snapshot(Snapshot::Cluster(save)) => wait_for(Box::pin(save.run(ctl))),
-            Command::Snapshot(Snapshot::File(command)) => {
-                let exit = command.run(ctl.format)?;
-                let code = exit.code;
-                exit.finish();
-                if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
-            }
+            Command::Snapshot(Snapshot::File(command)) => finish(command.run(ctl.format)?),
             Command::Auth(auth) => wait_for(Box::pin(auth.run(ctl))),
             Command::User(user) => wait_for(Box::pin(user.run(ctl))),
             Command::Role(role) => wait_for(Box::pin(role.run(ctl))),
@@ -399,12 +422,23 @@ impl Typed {
                 say!("{version}");
                 Ok(())
             }
-            Command::Completion { shell } => {
-                say!("{}", super::manual::completion_as_called(command(), shell));
+            Command::Completion(asked) => {
+                say!("{}", manual::completion_as_called(command(), asked.shell));
+                Ok(())
+            }
+            Command::Options => {
+                say!("{}", Ctl::augment_args(clap::Command::new("quoratectl")).render_help());
                 Ok(())
             }
         }
     }
+}
+
+/// Prints the outcome of a command that is shared with `utl`.
+fn finish(exit: Exit) -> Done {
+    let code = exit.code;
+    exit.finish();
+    if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
 /// Runs a command to its end. Each is a future of its own: one for all of them takes long to compile.

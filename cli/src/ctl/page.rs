@@ -2,7 +2,7 @@
 //! server sent. Every form is etcdctl's, to the letter.
 
 use super::{Done, Failure, UNSUPPORTED};
-use crate::{go_text, print};
+use crate::{go_text, print, terminal};
 use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, SerializeOptions};
 use quorate::api::gateway::descriptors;
@@ -145,7 +145,7 @@ pub struct Page {
 
 impl Page {
     pub fn line(&mut self, text: Arguments<'_>) {
-        writeln!(self.out, "{text}").expect("memory takes it");
+        writeln!(self.out, "{}", terminal::for_output(text.to_string())).expect("memory takes it");
     }
     fn json(&mut self, text: &str) {
         // Go's may stand in a web page.
@@ -196,7 +196,10 @@ impl Page {
         self.field("RaftTerm", header.raft_term);
     }
     pub fn rows(&mut self, (_, rows): &Table<'_>) {
-        rows.iter().for_each(|row| self.line(format_args!("{}", row.join(", "))));
+        for row in rows.iter().map(|row| row.join(", ")) {
+            let row = if terminal::is_output() { go_text::escape_controls(&row, &[]) } else { row };
+            self.line(format_args!("{row}"));
+        }
     }
     /// All of a pair. `before` is put in front of each name.
     pub fn pair_fields(&mut self, before: &str, kv: &KeyValue) {

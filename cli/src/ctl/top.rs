@@ -8,7 +8,7 @@ use clap::Args;
 use quorate::api::proto::etcdserverpb::Member;
 use quorate::io::biased_select;
 use std::collections::BTreeSet;
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 #[derive(Args)]
@@ -31,10 +31,11 @@ impl Top {
                 () = tokio::time::sleep(self.interval) => {},
             }
             let now = ctl.survey().await;
-            // To the upper left, and nothing below.
-            let clear =
-                if std::io::stdout().is_terminal() && !self.once { "\x1b[H\x1b[J" } else { "" };
-            say!("{clear}{}", show(&before, &now).trim_end());
+            if std::io::stdout().is_terminal() && !self.once {
+                // To the upper left, and nothing below.
+                write!(std::io::stdout(), "\x1b[H\x1b[J")?;
+            }
+            say!("{}", show(&before, &now).trim_end());
             if self.once {
                 let answers = now.endpoints.iter().any(|told| told.status.is_ok());
                 return answers.then_some(()).ok_or(Failure::silent(1));

@@ -27,7 +27,7 @@ pub struct Watch {
     exec: Vec<String>,
     /// Read `watch ...` and `progress` from standard input, a line for each
     #[arg(short, long)]
-    interactive: bool,
+    pub interactive: bool,
     /// All keys that begin with KEY
     #[arg(long)]
     prefix: bool,
@@ -69,13 +69,19 @@ impl Watch {
             (Some(key), end) => std::iter::once(key).chain(end).map(Typing::from).collect(),
             (None, None) => self.args.clone(),
         };
-        if args.is_empty() || args.len() > 2 {
-            return Err(Failure::usage("bad number of arguments"));
-        }
+        let args = match &args[..] {
+            [] => return Err(Failure::usage("bad number of arguments")),
+            [_] | [_, _] => &args[..],
+            // As in etcdctl.
+            _ => {
+                eprintln!("Warning: watch has more than two arguments: only the first is used");
+                &args[..1]
+            }
+        };
         if self.prefix && args.len() == 2 {
             return Err(Failure::usage("`range_end` and `--prefix` are mutually exclusive"));
         }
-        let (key, range_end) = keys::range(&args, self.prefix, false)?;
+        let (key, range_end) = keys::range(args, self.prefix, false)?;
         Ok(pb::WatchCreateRequest {
             key,
             range_end,

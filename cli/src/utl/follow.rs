@@ -2,6 +2,7 @@
 
 use super::place::{PlaceFlags, Purpose};
 use crate::ctl::connect::Connection;
+use crate::ctl::password::Input;
 use crate::print::human_bytes;
 use crate::{Exit, beside};
 use clap::{Args, Subcommand};
@@ -17,9 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
-
-/// etcd closes a silent connection that is pinged more often than every 5 s. gRPC's Go client has this minimum too.
-const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
 pub enum Backup {
@@ -229,7 +227,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
     if problems.is_empty() {
         return Exit::print(out);
     }
-    print!("{out}");
+    print!("{}", crate::terminal::for_output(out));
     Exit::fail(1, problems)
 }
 
@@ -238,8 +236,7 @@ impl Follow {
         let handler =
             |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
         let mut connection = self.connection.clone();
-        connection.ask_password("Password: ")?;
-        connection.keepalive_time = connection.keepalive_time.max(KEEPALIVE_TIME_MIN);
+        connection.ask_password("Password: ", Input::Free)?;
         let (mut interrupt, mut terminate) =
             (handler(SignalKind::interrupt())?, handler(SignalKind::terminate())?);
         let stop = async {

@@ -2,6 +2,7 @@
 //! `snapshot` and `hashkv` are etcdutl's.
 
 pub(super) mod follow;
+mod packed;
 pub(super) mod place;
 mod restore;
 mod snapshot;
@@ -32,6 +33,9 @@ struct Typed {
     /// How to print: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple")]
     write_out: String,
+    /// Accepted for etcdutl 3.7: a locked data directory is refused at once
+    #[arg(long, global = true, hide = true, value_parser = super::ctl::connect::time)]
+    timeout: Option<std::time::Duration>,
     #[command(subcommand)]
     command: Command,
 }
@@ -41,7 +45,7 @@ enum Command {
     /// Print the version
     Version,
     /// Print a script that completes commands in a shell
-    Completion { shell: clap_complete::Shell },
+    Completion(manual::Completion),
     /// Write man pages and completions of the server and its tools into a directory
     #[command(hide = true)]
     Manual { dir: PathBuf },
@@ -178,6 +182,19 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     }
 }
 
+/// Defragments a stopped member's store. etcdctl 3.4 and 3.5 offer this too, so `ctl` does.
+pub(super) fn defrag(data_dir: &Path) -> Result<Exit, String> {
+    check_owner(data_dir, rustix::process::geteuid().as_raw())?;
+    let _shown = Progress::of_reading("defrag", &data_dir.join("member/snap/db"), 1);
+    let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+    let done = rewrite(&disk, data_dir).map_err(|error| error.to_string())?;
+    let [before, after] = [done.0, done.1].map(human_bytes);
+    let directory = data_dir.display();
+    Ok(Exit::print(format!(
+        "finished defragmenting directory {directory}: {before} before, {after} now\n"
+    )))
+}
+
 /// With its directory, which has to be synced when a file in it is new.
 fn absolute(path: &Path) -> Result<PathBuf, String> {
     std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))
@@ -187,13 +204,10 @@ impl Typed {
     fn run(&self, version: String) -> Result<Exit, String> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let format = Format::named(&self.write_out)?;
-        if let Command::Defrag { data_dir } = &self.command {
-            check_owner(data_dir, rustix::process::geteuid().as_raw())?;
-        }
         match &self.command {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
-            Command::Completion { shell } => {
-                Ok(Exit::print(manual::completion_as_called(command(), *shell)))
+            Command::Completion(asked) => {
+                Ok(Exit::print(manual::completion_as_called(command(), asked.shell)))
             }
             Command::Manual { dir } => match manual::write(dir) {
                 Ok(()) => Ok(Exit::print("")),
@@ -208,15 +222,7 @@ impl Typed {
                 verify::verify(disk, data_dir, wal_dir.as_deref())
                     .map_err(|error| error.to_string())
             }
-            Command::Defrag { data_dir } => {
-                let _shown = Progress::of_reading("defrag", &data_dir.join("member/snap/db"), 1);
-                let done = rewrite(&disk, data_dir).map_err(|error| error.to_string())?;
-                let [before, after] = [done.0, done.1].map(human_bytes);
-                let directory = data_dir.display();
-                Ok(Exit::print(format!(
-                    "finished defragmenting directory {directory}: {before} before, {after} now\n"
-                )))
-            }
+            Command::Defrag { data_dir } => defrag(data_dir),
             Command::Hashkv { file, rev, wal } => {
                 snapshot::hash(&disk, &absolute(file)?, wal, *rev, format)
             }

@@ -4,8 +4,10 @@
 //! worked out by the very code that founds a cluster.
 
 use super::follow::{StateFlags, describe};
+use super::packed::Readable;
 use super::place::{Purpose, is_location};
-use super::source::{WalFlags, describe_restored, resolved};
+use super::source::{WalFlags, describe_restored};
+use crate::config::parse_cluster;
 use crate::progress::Progress;
 use crate::{Exit, serve, server_config};
 use clap::Args;
@@ -14,6 +16,7 @@ use quorate::continuous;
 use quorate::io::{Disk, OsDisk, tokio_backend};
 use quorate::node::restore::RestoreError;
 use quorate::node::{Founding, RestoreConfig};
+use rustix::fs::Access;
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -56,8 +59,8 @@ pub struct Restore {
     source_wal: WalFlags,
     /// Revisions to leave out behind the newest one, so that none comes twice for clients that have seen
     /// more than the backup has
-    #[arg(long, default_value_t = 0)]
-    bump_revision: u32,
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..1 << 62))]
+    bump_revision: i64,
     /// Count everything up to there as compacted, so that such clients list anew
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
@@ -85,10 +88,13 @@ impl Restore {
             ));
         }
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-        let (config, warnings) = match server_config(self.server_flags(), []) {
+        let (mut config, warnings) = match server_config(self.server_flags(), []) {
             Ok(config) => config,
             Err(exit) => return Ok(exit),
         };
+        // Unlike the server, etcdutl does not adapt the default list to --name.
+        config.initial_cluster =
+            parse_cluster(&self.initial_cluster).map_err(|it| it.to_string())?;
         // Whoever's it is: nothing of it is touched.
         let taken = disk.exists(&config.data_dir.join("member/snap/db"));
         if taken.map_err(|error| error.to_string())? {
@@ -105,7 +111,7 @@ impl Restore {
         let (node, incarnation) = (boot.core.node, boot.core.incarnation);
         let mut wanted = RestoreConfig::new(&config.data_dir, members, node, incarnation);
         wanted.wal_dir = config.wal_dir.clone();
-        wanted.skip_revisions = i64::from(self.bump_revision);
+        wanted.skip_revisions = self.bump_revision;
         let (done, state) = if is_location(&self.file) {
             self.restore_continuous(&disk, &runtime, &wanted)?
         } else {
@@ -157,17 +163,21 @@ impl Restore {
         wanted: &RestoreConfig,
     ) -> Result<RestoreReport, String> {
         self.state.refuse_for_file()?;
+        // The file system of the data directory has room for a snapshot; the temporary one may not.
+        let data_dir = std::path::absolute(&wanted.data_dir).map_err(|error| error.to_string())?;
+        let is_writable = |dir: &&Path| rustix::fs::access(*dir, Access::WRITE_OK).is_ok();
+        let readable = Readable::of(&self.file, data_dir.parent().filter(is_writable))?;
         let options = RestoreOptions {
             skip_hash_check: self.skip_hash_check,
             allow_incomplete: self.allow_incomplete,
-            wal: self.source_wal.source(),
+            wal: readable.wal(self.source_wal.source()),
             background_hash: Some(hash_in_background),
         };
         // The file is read once for its hash and once for its contents.
         let passes = if self.skip_hash_check { 1 } else { 2 };
-        let _shown = Progress::of_reading("restore", &self.file, passes);
-        backup::restore_file(disk, &resolved(&self.file), &options, wanted)
-            .map_err(|error| error.to_string())
+        let _shown = Progress::of_reading("restore", &readable.path, passes);
+        backup::restore_file(disk, &readable.path, &options, wanted)
+            .map_err(|error| readable.explain(error))
     }
 
     /// The flags that the server will be started with.

@@ -1,6 +1,7 @@
 //! What the tools that read a backup file have in common: the flags for a store file's WAL, and the lines
 //! on standard error that give the file's revision, its age and what it lacks.
 
+use super::packed::Readable;
 use clap::Args;
 use quorate::backup::{
     self, KeyspaceSummary, MissingKeyspace, RestoreReport, Source, Timestamp, WalSource,
@@ -35,7 +36,10 @@ impl WalFlags {
     /// Opens the file and describes it on standard error.
     pub fn open(&self, file: &Path) -> Result<Source, RestoreError> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-        let source = backup::open_with(&disk, &resolved(file), &self.source())?;
+        // An unpacked copy stays readable through the open file after it is deleted.
+        let readable = Readable::of(file, None).map_err(RestoreError::NoSource)?;
+        let source = backup::open_with(&disk, &readable.path, &readable.wal(self.source()))
+            .map_err(|error| RestoreError::NoSource(readable.explain(error)))?;
         let replayed = match &source {
             Source::Store(store) => store.replayed(),
             Source::Snapshot(_) => None,
@@ -44,11 +48,6 @@ impl WalFlags {
         eprint!("{}", warnings(&source.warnings()?, &source.missing()?));
         Ok(source)
     }
-}
-
-/// The path without links and `..`, so that the WAL beside the file is found however the file is named.
-pub fn resolved(file: &Path) -> PathBuf {
-    std::fs::canonicalize(file).unwrap_or_else(|_| file.to_path_buf())
 }
 
 /// The lines for a restore that has left out `skipped` revisions after the backup's.

@@ -1,0 +1,102 @@
+//! The spellings of an endpoint that etcd's client takes.
+
+use quorate::io::sockets::Place;
+use tonic::codegen::http::uri::Authority;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    Plain,
+    Tls,
+    /// `host:port` and `unix:`, where the TLS flags decide.
+    Unstated,
+}
+
+pub struct Address {
+    pub place: Place,
+    pub scheme: Scheme,
+    /// The name that the server's certificate must have.
+    pub server_name: String,
+    /// For the `:authority` and `Host` headers.
+    pub authority: String,
+}
+
+impl Address {
+    /// Reads `host:port`, an HTTP URL (its user, path and query are ignored), `unix:path`,
+    /// `unix://path` or `unix:///path`.
+    pub fn parse(endpoint: &str) -> Result<Address, String> {
+        let wrong = |why: &str| Err(format!("endpoint {endpoint:?} {why}"));
+        if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
+            let path = path.strip_prefix("//").unwrap_or(path);
+            if path.is_empty() {
+                return wrong("names no socket file");
+            }
+            let authority = if path.parse::<Authority>().is_ok() { path } else { "localhost" };
+            return Ok(Address {
+                place: Place::Unix(path.into()),
+                scheme: if scheme == "unixs" { Scheme::Tls } else { Scheme::Unstated },
+                server_name: "localhost".into(),
+                authority: authority.into(),
+            });
+        }
+        let (scheme, host_and_port) = match endpoint.split_once("://") {
+            None => (Scheme::Unstated, endpoint.to_string()),
+            Some((scheme, rest)) => {
+                let scheme = match scheme.to_ascii_lowercase().as_str() {
+                    "http" => Scheme::Plain,
+                    "https" => Scheme::Tls,
+                    _ => return wrong("has a scheme other than http, https, unix or unixs"),
+                };
+                let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+                (scheme, authority.rsplit('@').next().unwrap_or_default().replace("%25", "%"))
+            }
+        };
+        let parts = host_and_port.rsplit_once(':');
+        let parts = parts.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+        let Some((host, port)) = parts else {
+            return wrong("does not have the form \"host:port\"");
+        };
+        let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+            Some(inside) => inside,
+            None if host.contains(':') => return wrong("needs brackets around its IPv6 address"),
+            None if host.is_empty() => "localhost",
+            None => host,
+        };
+        let bracketed = |it: &str| if it.contains(':') { format!("[{it}]") } else { it.into() };
+        // The zone of an IPv6 address has a meaning only on this machine.
+        let name = host.split('%').next().unwrap_or_default();
+        Ok(Address {
+            place: Place::Tcp(format!("{}:{port}", bracketed(host))),
+            scheme,
+            server_name: name.into(),
+            authority: bracketed(name),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spellings() {
+        for (endpoint, dialed, scheme, authority) in [
+            ("a:1", "a:1", Scheme::Unstated, "a"),
+            (":1", "localhost:1", Scheme::Unstated, "localhost"),
+            ("HTTPS://u:p@a:1/v3?x", "a:1", Scheme::Tls, "a"),
+            ("http://[fe80::1%252]:1", "[fe80::1%2]:1", Scheme::Plain, "[fe80::1]"),
+            ("unix:///run/a b", "/run/a b", Scheme::Unstated, "localhost"),
+            ("unixs://localhost:1", "localhost:1", Scheme::Tls, "localhost:1"),
+            ("unix:a/b", "a/b", Scheme::Unstated, "localhost"),
+        ] {
+            let address = Address::parse(endpoint).expect(endpoint);
+            let (Place::Tcp(place) | Place::Unix(place)) = &address.place;
+            assert_eq!(
+                (&place[..], address.scheme, &address.authority[..]),
+                (dialed, scheme, authority)
+            );
+        }
+        for endpoint in ["", "a", "::1:1", "ftp://a:1", "unix://", "a:1/"] {
+            assert!(Address::parse(endpoint).is_err(), "{endpoint}");
+        }
+    }
+}
