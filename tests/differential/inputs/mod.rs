@@ -11,9 +11,11 @@
 //! | `QUORATE_INPUTS` | `all` tries every form instead of a sample; other text selects the forms whose names contain it |
 //! | `QUORATE_DIFFERENTIAL_SEED` | chooses the sample and the generated forms |
 
-#![allow(dead_code, reason = "the tables of forms are added one by one")]
-
 mod intended;
+mod setting_forms;
+mod settings;
+mod tool_forms;
+mod tools;
 
 use quorate::types::prng::Prng;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,149 @@
+//! The server's configuration as flags, variables and files. Each form starts a member, and the
+//! effect is what a client and the file system show of it.
+
+use super::setting_forms::{Input, forms};
+use super::{Etcd, Outcome, Trial, compare};
+use crate::harness::{TempDir, free_port, http, http_get, server_binary};
+use quorate_requires::requires;
+use serde_json::{Value, json};
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// A member that neither serves nor exits for this long has refused its configuration.
+const START_MAX: Duration = Duration::from_secs(20);
+
+/// What every form starts from, unless it has a setting of the same name.
+const BASE: [(&str, &str); 9] = [
+    ("data-dir", "data"),
+    ("name", "m"),
+    ("listen-client-urls", "http://{client}"),
+    ("advertise-client-urls", "http://{client}"),
+    ("listen-peer-urls", "http://{peer}"),
+    ("initial-advertise-peer-urls", "http://{peer}"),
+    ("heartbeat-interval", "10"),
+    ("election-timeout", "100"),
+    ("unsafe-no-fsync", "true"),
+];
+
+#[requires(etcd_35)]
+#[test]
+fn the_server_reads_its_configuration_as_etcd_does() {
+    let releases = Etcd::releases();
+    compare("configuration", forms(), 30, |input| {
+        // Ids are derived from URLs, so every server gets the same ports.
+        let ports = ["client", "peer", "spare"].map(|name| (name, free_port()));
+        let releases = releases.iter().filter(|etcd| etcd.minor >= input.since);
+        Trial {
+            etcd: releases.map(|etcd| run(&etcd.server, input, &ports)).collect(),
+            quorate: run(&server_binary(), input, &ports),
+        }
+    });
+}
+
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn run(server: &Path, input: &Input, ports: &[(&str, u16); 3]) -> Outcome {
+    let dir = TempDir::new("settings");
+    let client = format!("127.0.0.1:{}", ports[0].1);
+    if input.has_data {
+        let first = start(server, &Input::default(), ports, dir.path());
+        drop(first.expect("the base configuration starts"));
+    }
+    match start(server, input, ports, dir.path()) {
+        Ok(_process) => Outcome::Accepted(effect(&client, dir.path()).to_string()),
+        Err(why) => Outcome::Refused(why),
+    }
+}
+
+fn start(
+    server: &Path,
+    input: &Input,
+    ports: &[(&str, u16); 3],
+    dir: &Path,
+) -> Result<Process, String> {
+    let fill = |text: &str| {
+        let text = text.replace("{dir}", &dir.to_string_lossy());
+        let address = |text: String, (name, port): &(&str, u16)| {
+            text.replace(&format!("{{{name}}}"), &format!("127.0.0.1:{port}"))
+        };
+        ports.iter().fold(text, address)
+    };
+    // A table cannot hold a byte that is not UTF-8, so it has a placeholder for one.
+    let raw = |text: &str| {
+        let parts: Vec<_> = fill(text).split("{ff}").map(|it| it.as_bytes().to_vec()).collect();
+        OsString::from_vec(parts.join(&0xff))
+    };
+    let base = BASE.iter().filter(|(name, _)| Some(*name) != input.replaces);
+    let mut command = Command::new(server);
+    match &input.file {
+        Some((template, encode)) => {
+            let base: Vec<_> = base.collect();
+            let yaml: String = base.iter().map(|(key, it)| format!("{key}: {it}\n")).collect();
+            let pairs = base.iter().map(|(key, it)| {
+                let it = serde_json::from_str(it).unwrap_or_else(|_| Value::from(*it));
+                format!("\"{key}\":{it}")
+            });
+            let pairs = pairs.collect::<Vec<_>>().join(",");
+            let text = fill(&template.replace("{base}", &yaml).replace("{json}", &pairs));
+            std::fs::write(dir.join("config"), encode(&text)).expect("written");
+        }
+        None => drop(command.args(base.map(|(name, value)| fill(&format!("--{name}={value}"))))),
+    }
+    let log = std::fs::File::create(dir.join("log")).expect("created");
+    command.args(input.args.iter().map(|arg| raw(arg))).env_clear();
+    command.envs(input.env.iter().map(|(name, value)| (name, raw(value))));
+    command.current_dir(dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+    let mut process = Process(command.spawn().expect("the server runs"));
+    let (client, begun) = (fill("{client}"), Instant::now());
+    while !matches!(http_get(&client, "/health"), Ok((200, _))) {
+        let status = process.0.try_wait().expect("it is our child");
+        if status.is_some() || begun.elapsed() > START_MAX {
+            let log = std::fs::read(dir.join("log")).unwrap_or_default();
+            let log = String::from_utf8_lossy(&log);
+            assert!(!log.contains("panicked at"), "{log}");
+            let line = log.lines().find(|line| !line.contains("\"info\"")).unwrap_or_default();
+            return Err(format!("{status:?}: {line:.200}"));
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(process)
+}
+
+fn effect(client: &str, dir: &Path) -> Value {
+    let post = |path: &str, body: Value| http(client, "POST", path, &body.to_string()).ok();
+    let is_served = |path, body| post(path, body).is_some_and(|(status, _)| status == 200);
+    let list = post("/v3/cluster/member/list", json!({"linearizable": true}));
+    let list: Value = list.and_then(|(_, it)| serde_json::from_str(&it).ok()).unwrap_or_default();
+    let txn_ops = [1, 8, 9, 10, 16, 17, 128, 129, 1000].into_iter().take_while(|count| {
+        let range = json!({"requestRange": {"key": "YQ=="}});
+        is_served("/v3/kv/txn", json!({"success": vec![range; *count]}))
+    });
+    let metrics = http_get(client, "/metrics").unwrap_or_default().1;
+    let quota = metrics.lines().find_map(|it| it.strip_prefix("etcd_server_quota_backend_bytes "));
+    let names = std::fs::read_dir(dir).expect("it exists").map(|it| it.expect("read").file_name());
+    let mut files: Vec<_> =
+        names.map(|it| format!("{it:?}").replace(".quorate", ".etcd")).collect();
+    files.sort();
+    let log = String::from_utf8_lossy(&std::fs::read(dir.join("log")).expect("read")).into_owned();
+    json!({
+        "cluster": list["header"]["cluster_id"],
+        "members": list["members"],
+        "txn ops": txn_ops.last(),
+        "takes 3 kB": is_served("/v3/kv/put", json!({"key": "YQ==", "value": "AAAA".repeat(1000)})),
+        // Both report "no quota" in their own way.
+        "quota": quota.and_then(|it| it.parse::<f64>().ok()).filter(|it| *it > 0.0),
+        "histograms": metrics.contains("grpc_server_handling_seconds"),
+        "files": files,
+        "logs info as JSON": log.lines().any(|it| it.contains("\"info\"") && it.contains("ready to serve")),
+    })
+}
