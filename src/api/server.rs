@@ -139,6 +139,9 @@ const HANDOVER_MAX: usize = 256;
 /// For the first byte, and for a whole handshake with certificates. Long, because there are
 /// clients that connect well before they have something to ask (grpc-go's servers wait as long).
 const PATIENCE: Duration = Duration::from_secs(120);
+/// How long an HTTP/1.1 connection may wait for its next request. Clients' pools give up idle
+/// connections sooner, so they do not send a request just as the server closes.
+const HTTP1_IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 /// How long requests under way may take once the server is told to stop. Streams that never end
 /// by themselves are cut off then.
 const DRAIN: Duration = Duration::from_millis(500);
@@ -452,7 +455,7 @@ impl<A: Answer> Serving<A> {
 
 fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX);
     builder
         .http2()
         .timer(TokioTimer::new())

@@ -126,6 +126,10 @@ impl Disk for OsDisk {
     fn free_bytes(&self, dir: &Path) -> Result<u64, StorageError> {
         let stat =
             rustix::fs::statvfs(dir).map_err(|e| StorageError::io("statvfs", dir, e.into()))?;
+        // A file system without a size, such as ramfs, reports no blocks at all: it is not full.
+        if stat.f_blocks == 0 {
+            return Ok(1 << 60);
+        }
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 }

@@ -28,7 +28,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 /// once should not run into a retransmission timeout.
 const BACKLOG: i32 = 4096;
 /// A silent connection is asked after this, and then this often, and dropped after so many
-/// questions without an answer: 50 s in all.
+/// questions without an answer. Linux waits for `UNACKNOWLEDGED` instead of counting them.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;

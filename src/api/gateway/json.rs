@@ -3,7 +3,8 @@
 use super::writer::Writer;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor};
+use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
+use serde_json::Value;
 use tonic::{Code, Status};
 
 /// One JSON text as an encoded message. Whatever stands behind the first value is ignored.
@@ -11,8 +12,35 @@ pub fn to_message(kind: &MessageDescriptor, text: &[u8]) -> Result<Vec<u8>, Stat
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let mut json = serde_json::Deserializer::from_slice(text);
     let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut json, &options);
+    // Rare, so other requests do not pay for it.
+    let message = message.or_else(|error| {
+        let has_line_break = text.windows(2).any(|pair| matches!(pair, b"\\n" | b"\\r"));
+        let mut values = serde_json::Deserializer::from_slice(text).into_iter::<Value>();
+        let value = has_line_break.then(|| values.next()?.ok()).flatten();
+        let Some(mut value) = value else { return Err(error) };
+        unwrap_base64(&Kind::Message(kind.clone()), &mut value);
+        DynamicMessage::deserialize_with_options(kind.clone(), value, &options)
+    });
     let message = message.map_err(|error| Status::invalid_argument(format!("json: {error}")))?;
     Ok(message.encode_to_vec())
+}
+
+/// Removes line breaks from the fields that are base64. Go's decoder skips them, and both the
+/// `base64` command and Python's `encodebytes` write them.
+fn unwrap_base64(kind: &Kind, value: &mut Value) {
+    match (kind, value) {
+        (_, Value::Array(values)) => values.iter_mut().for_each(|it| unwrap_base64(kind, it)),
+        (Kind::Bytes, Value::String(text)) => text.retain(|c| c != '\n' && c != '\r'),
+        (Kind::Message(message), Value::Object(fields)) => {
+            for (name, value) in fields {
+                let field = message.get_field_by_json_name(name);
+                if let Some(field) = field.or_else(|| message.get_field_by_name(name)) {
+                    unwrap_base64(&field.kind(), value);
+                }
+            }
+        }
+        _ => {}
+    }
 }
 
 /// An encoded message as JSON, after and before some text of the caller's. As etcd sets its
