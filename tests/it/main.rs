@@ -24,6 +24,7 @@ mod file_age;
 mod gateway;
 mod harness;
 mod http;
+mod inputs;
 mod insight;
 mod install;
 mod keyspaces;

@@ -85,6 +85,14 @@ const INTENDED: &[Difference] = &[
     },
     Difference {
         area: "configuration",
+        forms: &["file name=null;"],
+        is_accepted: true,
+        input: "no `initial-cluster`, the default `name` and another peer URL",
+        etcd: "refuses",
+        quorate: "starts a cluster of one at that URL",
+    },
+    Difference {
+        area: "configuration",
         forms: &["file initial-cluster=;"],
         is_accepted: true,
         input: "an empty string in a file",
