@@ -29,7 +29,7 @@ const CTL: &[&str] = &[
     "get --prefix true a/",
     "get a/ --prefix --limit=x --limit=1",
     "--hex member --hex=false list",
-    "--cluster=true endpoint hashkv --rev 2",
+    "3.7 --cluster=true endpoint hashkv --rev 2",
     "? endpoint --cluster health",
     "get -- a/01",
     "-- get a/01",
