@@ -261,7 +261,7 @@ def run(cluster: Cluster) -> None:
     cluster.expect_old_joiner_refused()
     cluster.verify("after finalization")
     failed = sum(it.unacknowledged for it in cluster.writers.values())
-    say(f"PASSED ({failed} puts failed or timed out while members were restarting)")
+    say(f"PASSED ({failed} further puts failed or timed out, and were not acknowledged)")
 
 
 def main() -> None:

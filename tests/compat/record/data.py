@@ -26,7 +26,7 @@ from servers import Json, Member, b64, prefix, wait_for
 
 FLAGS = [
     "--bcrypt-cost=4",
-    # The smallest cache: the by-key tree then gets a buffer (store format 3) at 64 KiB.
+    # The smallest cache: the by-key tree then gets a buffer (store format 3) at 256 KiB.
     "--cache-bytes=1048576",
     "--feature-gates=LeaseCheckpoint=true",
 ]
@@ -131,7 +131,7 @@ def write_keys(ask: Session, n: int) -> None:
 def write_bulk(ask: Session, n: int) -> None:
     """Trees with inner nodes, a value that spans many pages, and overwrites for the buffer tree."""
     ask.put(f"{n}/large", f"large value {n} " * 5000)
-    keys = [f"bulk/{'k' * 700}/{number:03}" for number in range(120)]
+    keys = [f"bulk/{'k' * 2800}/{number:03}" for number in range(120)]
     puts = [{"request_put": {"key": b64(key), "value": b64(str(n))}} for key in keys]
     if n == 1:
         ask("kv/txn", success=puts)

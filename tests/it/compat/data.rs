@@ -5,15 +5,20 @@ use super::fixture::{Fixture, start, tool};
 use quorate::btree::{Store, StoreOptions, format_of};
 use quorate::io::OsDisk;
 use quorate::multiraft::meta::GroupMeta;
+use quorate::mvcc::BY_KEY_BUFFER;
 use quorate::types::GroupId;
 use std::path::Path;
 use std::sync::Arc;
 
+fn open_store(data_dir: &Path) -> Store {
+    let (path, options) = (data_dir.join("member/snap/db"), StoreOptions { cache_bytes: 1 << 20 });
+    Store::open_to_read(Arc::new(OsDisk), &path, options).expect("the store opens")
+}
+
 /// The last entry of the root group that the store file holds.
 fn checkpointed_index(data_dir: &Path) -> u64 {
-    let (path, options) = (data_dir.join("member/snap/db"), StoreOptions { cache_bytes: 1 << 20 });
-    let store = Store::open_to_read(Arc::new(OsDisk), &path, options).expect("the store opens");
-    GroupMeta::decode(&store.group_metas()[&GroupId::ROOT], &path)
+    let store = open_store(data_dir);
+    GroupMeta::decode(&store.group_metas()[&GroupId::ROOT], store.path())
         .expect("a group's meta")
         .applied
         .0
@@ -24,6 +29,8 @@ fn opens_whole(commit: &str, format: u32) {
     let (killed, stopped) = (fixture.path("killed"), fixture.path("stopped"));
     let to_replay = checkpointed_index(&stopped) - checkpointed_index(&killed);
     assert!(to_replay > 50, "only {to_replay} entries are beyond the checkpoint");
+    let is_buffered = open_store(&stopped).trees().contains(&(GroupId::ROOT, BY_KEY_BUFFER));
+    assert_eq!(is_buffered, format >= 3, "the fixture's buffer tree");
 
     for directory in ["killed", "stopped"] {
         let store = std::fs::read(fixture.path(directory).join("member/snap/db")).expect("a store");
@@ -50,6 +57,11 @@ fn opens_whole(commit: &str, format: u32) {
 #[test]
 fn store_format_1_and_wal_format_1_open_whole() {
     opens_whole("8451ed1", 1);
+}
+
+#[test]
+fn store_format_2_opens_whole() {
+    opens_whole("4a84f7c", 2);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use super::{assert_none, lines};
 use crate::harness::{Cluster, PATIENCE, channel, http, http_get, runtime, server_binary};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
@@ -71,12 +72,12 @@ fn watch_still_reads_its_variables() {
     let cluster = Cluster::start("compat-variables", 1, &[]);
     let endpoints = format!("--endpoints={}", cluster.endpoints());
     super::fixture::tool(&["ctl", &endpoints, "put", "inside", "value"]);
-    let mut watch = std::process::Command::new(server_binary());
+    let mut watch = Command::new(server_binary());
     // `false` fails on the first event, which ends the watch.
     watch
         .args(["ctl", &endpoints, "watch", "--rev=1", "--", "false"])
         .envs(named.into_iter().zip(["a", "z"]));
-    let mut child = watch.stdout(std::process::Stdio::piped()).spawn().expect("it starts");
+    let mut child = watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts");
     let begun = Instant::now();
     while child.try_wait().expect("a child").is_none() && begun.elapsed() < PATIENCE {
         std::thread::sleep(Duration::from_millis(20));
