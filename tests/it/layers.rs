@@ -358,6 +358,14 @@ fn the_program_calls_every_function_that_the_library_shows() {
     for word in all.iter().flat_map(Source::program).flat_map(|(_, code)| code.split(is_gap)) {
         *uses.entry(word).or_default() += 1;
     }
+    // A released function stays public even if the program no longer calls it.
+    let released = [
+        include_str!("../compat/interfaces/8451ed1.rs"),
+        include_str!("../compat/interfaces/9d62c21.rs"),
+    ];
+    for word in released.iter().flat_map(|code| code.split(is_gap)) {
+        *uses.entry(word).or_default() += 1;
+    }
     let mut broken = Vec::new();
     for source in &all {
         for ((_, before), (line, code)) in source.program().zip(source.program().skip(1)) {

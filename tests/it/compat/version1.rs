@@ -14,11 +14,14 @@ pub const META: u8 = 3;
 pub const BY_KEY_BUFFER: u8 = 6;
 pub const ROOT: u8 = 10;
 
+/// Group, tree kind and key.
+pub type RowKey = (u64, u8, Vec<u8>);
+
 /// What a data directory holds.
 #[derive(Default)]
 pub struct Directory {
-    /// Value and live flag, by group, tree kind and key.
-    pub rows: BTreeMap<(u64, u8, Vec<u8>), (Vec<u8>, bool)>,
+    /// The value and the live flag of each row.
+    pub rows: BTreeMap<RowKey, (Vec<u8>, bool)>,
     /// The running state hashes that the store remembers, by group and log index.
     pub hashes: BTreeMap<(u64, u64), u64>,
     /// Kind and data of the WAL's entries, by group and log index.
