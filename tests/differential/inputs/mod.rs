@@ -11,7 +11,12 @@
 //! | `QUORATE_INPUTS` | `all` tries every form instead of a sample; other text selects the forms whose names contain it |
 //! | `QUORATE_DIFFERENTIAL_SEED` | chooses the sample and the generated forms |
 
+mod certificates;
 mod intended;
+mod jwt;
+#[allow(dead_code, reason = "it serves the tests in tests/it as well")]
+#[path = "../../it/tls/pki/mod.rs"]
+mod pki;
 mod setting_forms;
 mod settings;
 mod tool_forms;

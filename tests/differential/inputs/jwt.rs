@@ -1,0 +1,39 @@
+//! `--auth-token` values, their key files and tokens, given to etcd and to Quorate.
+
+use super::certificates::on_servers;
+use super::pki::probe::Server;
+use super::pki::tokens;
+use super::{Etcd, compare};
+use quorate_requires::requires;
+
+#[requires(etcd_35, openssl)]
+#[test]
+fn keys_and_options() {
+    let releases = Etcd::releases();
+    let forms = tokens::forms().into_iter().map(|form| (form.name.clone(), form)).collect();
+    compare("JWT keys", forms, 8, |form: &tokens::Form| {
+        // etcd 3.5 has no EdDSA and reads no PKCS#1 public key.
+        let is_new = ["EdDSA", "PKCS#1 pub-key"].iter().any(|part| form.name.contains(part));
+        let releases = releases.iter().filter(|it| it.minor > 5 || !is_new);
+        on_servers(releases, |binary| form.try_on(&mut Server::plain(binary)))
+    });
+}
+
+#[requires(etcd_35, openssl)]
+#[test]
+fn tokens() {
+    let releases = Etcd::releases();
+    let forms = tokens::tokens()
+        .into_iter()
+        .map(|(name, token, _)| (name.clone(), (name, token)))
+        .collect();
+    compare("JWT claims", forms, 3, |(name, token): &(String, String)| {
+        // Only etcd 3.5 refuses a token that was issued by a clock that is ahead.
+        let releases = releases.iter().filter(|it| it.minor > 5 || !name.contains("\"iat\":4"));
+        on_servers(releases, |binary| {
+            let mut server = Server::plain(binary);
+            tokens::with_secret().start(&mut server).expect("it starts");
+            tokens::accepts(&server, token).then(String::new).ok_or_else(String::new)
+        })
+    });
+}
