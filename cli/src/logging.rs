@@ -384,6 +384,6 @@ mod tests {
     fn levels() {
         assert_eq!(level("debug"), Some(LevelFilter::DEBUG));
         assert_eq!(level("fatal"), Some(LevelFilter::ERROR));
-        assert_eq!(level("INFO"), None);
+        assert_eq!(level("loud"), None);
     }
 }

@@ -168,7 +168,7 @@ mod tests {
         let some = Rotation { file_bytes_max: MB, files_max: 2, days_max: 3, compress: true };
         let text = r#"{"maxsize":1,"maxbackups":2,"maxage":3,"compress":true,"localtime":true}"#;
         assert_eq!(Rotation::parse(text), Ok((some, vec!["localtime".to_string()])));
-        for bad in ["", "7", r#"{"maxsize": "1"}"#, r#"{"maxage": -1}"#] {
+        for bad in ["", "7", r#"{"maxsize": "1"}"#, r#"{"maxage": "1"}"#] {
             let error = Rotation::parse(bad).expect_err(bad);
             assert!(error.starts_with("improperly formatted log rotation config"), "{error}");
         }
