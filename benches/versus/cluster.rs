@@ -79,16 +79,7 @@ impl Cluster {
 
     /// Like `cpu_seconds`, precisely: what the scheduler gave to the threads that are there.
     pub fn ran(&self) -> Duration {
-        let mut nanoseconds = 0;
-        for member in self.members() {
-            let tasks = std::fs::read_dir(format!("/proc/{}/task", member.pid()));
-            for task in tasks.expect("a running member").flatten() {
-                let stat = std::fs::read_to_string(task.path().join("schedstat"));
-                let stat = stat.unwrap_or_default();
-                nanoseconds += stat.split(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0);
-            }
-        }
-        Duration::from_nanos(nanoseconds)
+        self.members().iter().map(ran).sum()
     }
 
     /// Resident bytes of the first member, now and at most.
@@ -137,6 +128,17 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// The CPU time of the threads that a member has now.
+pub fn ran(member: &Member) -> Duration {
+    let mut nanoseconds = 0;
+    let tasks = std::fs::read_dir(format!("/proc/{}/task", member.pid()));
+    for task in tasks.expect("a running member").flatten() {
+        let stat = std::fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
+        nanoseconds += stat.split(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0);
+    }
+    Duration::from_nanos(nanoseconds)
 }
 
 fn cpu_seconds(pid: u32) -> f64 {

@@ -24,9 +24,13 @@ mod keyspaces;
 mod large;
 mod loads;
 mod mix;
+#[allow(dead_code, reason = "it serves the tests as well")]
+#[path = "../../tests/it/tls/pki/mod.rs"]
+mod pki;
 mod plot;
 mod shrink;
 mod throughput;
+mod tls;
 mod watch;
 
 use clap::Parser;
@@ -76,6 +80,9 @@ struct Options {
     /// saturation, over --keys keys. Compares --builds if they are given.
     #[arg(long)]
     age: bool,
+    /// Only this: TLS throughput and handshakes a second, also on each of --builds.
+    #[arg(long)]
+    tls_only: bool,
     /// Only this: puts on each of these builds of Quorate, in turn.
     #[arg(long, value_delimiter = ',')]
     builds: Vec<PathBuf>,
@@ -120,6 +127,10 @@ async fn run(options: &Options) -> bool {
     }
     if options.age {
         age::run(options).await;
+        return false;
+    }
+    if options.tls_only {
+        tls::run(options).await;
         return false;
     }
     if !options.builds.is_empty() {
