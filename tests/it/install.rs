@@ -115,3 +115,16 @@ fn the_published_packages_hold_what_their_builds_read() {
         }
     }
 }
+
+/// `cargo install` does not read that file.
+#[test]
+fn cargo_config_holds_only_settings_for_tests() {
+    let config = read(".cargo/config.toml");
+    let settings = config.lines().filter(|line| !line.starts_with('#') && line.contains('='));
+    let expected = [
+        r#"rustflags = ["--cfg", "madsim"]"#,
+        r#"rustdocflags = ["--cfg", "madsim"]"#,
+        r#"RUST_TEST_THREADS = "6""#,
+    ];
+    assert_eq!(settings.collect::<Vec<_>>(), expected);
+}
