@@ -6,13 +6,14 @@
 //! the only one, or if any other member answers. The member then starts as it would without it.
 
 use super::StartError;
-use crate::io::{Io, TaskKind};
+use crate::io::{Io, OverlayDisk, TaskKind};
 use crate::node::survivor::{self, Tail};
 use crate::node::{BootConfig, BootError, boot};
 use crate::transport::roster;
 use crate::types::url::Url;
 use crate::types::{ClusterId, Member};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Makes the member in the data directory the only one of its cluster, if no other answers. Its whole
@@ -23,8 +24,10 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
     let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref());
     // Without data the member bootstraps or joins as it would without the flag.
     let Some((identity, root)) = found.map_err(failed)? else { return Ok(()) };
-    // The checkpoint may lack members that were added since.
-    let replayed = survivor::caught_up(io.disk.clone(), config.clone(), Tail::Kept)
+    // The checkpoint may lack members that were added since. Recovery repairs files, so it runs on an overlay
+    // until nothing can be refused any more.
+    let overlay = Arc::new(OverlayDisk::new(io.disk.clone()));
+    let replayed = survivor::caught_up(overlay, config.clone(), Tail::Kept)
         .map(|member| member.state.applier.root())
         .map_err(failed)?;
     let mut members = root.members;
@@ -43,6 +46,12 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
              has lost its quorum for good, stop them first; otherwise take the flag away"
         );
         return Ok(());
+    }
+    if !replayed.members.contains_key(&identity.node) {
+        return Err(failed(BootError::NotAMember {
+            path: config.store_path(),
+            node: identity.node,
+        }));
     }
     survivor::stand_alone(io.disk.clone(), config.clone(), Tail::Kept).map_err(failed)?;
     let removed: Vec<String> = others.iter().map(describe).collect();

@@ -259,3 +259,19 @@ fn force_new_cluster_removes_a_member_that_only_the_wal_knows() {
     serves(member, "v");
     assert_eq!(ok(member, &["member", "list"]).lines().count(), 1);
 }
+
+#[test]
+fn force_new_cluster_on_a_removed_member_is_refused_and_changes_nothing() {
+    let mut cluster = Cluster::start("force-removed", 2, &["--strict-reconfig-check=false"]);
+    let list = ok(&cluster.members[0], &["member", "list"]);
+    let id = list.lines().find(|line| line.contains(", m2,")).and_then(|it| it.split(',').next());
+    ok(&cluster.members[1], &["member", "remove", id.expect("m2 is listed")]);
+    cluster.members[1].wait_end(PATIENCE);
+    cluster.members[0].kill();
+    let member = &mut cluster.members[1];
+    let before = image(&member.data_dir);
+    member.add_flag("--force-new-cluster");
+    member.start();
+    assert!(!member.wait_end(PATIENCE).success());
+    assert!(image(&member.data_dir) == before, "the files were changed: {}", member.log_text());
+}
