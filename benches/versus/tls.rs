@@ -25,7 +25,8 @@ pub async fn run(options: &Options) {
     binaries.extend(options.builds.iter().map(|build| (Kind::Quorate, build.clone())));
     throughput(options, &binaries).await;
     for kind in ["P-256", "RSA-2048", "P-521"] {
-        handshakes(options, &binaries, kind);
+        // Starting a server blocks on a runtime of its own, which this thread cannot do.
+        std::thread::scope(|scope| _ = scope.spawn(|| handshakes(options, &binaries, kind)));
     }
 }
 

@@ -371,6 +371,7 @@ impl ServerCertVerifier for AnyServer {
         Ok(HandshakeSignatureValid::assertion())
     }
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        let of_ring = provider().signature_verification_algorithms.supported_schemes();
+        [of_ring, vec![SignatureScheme::ECDSA_NISTP521_SHA512]].concat()
     }
 }
