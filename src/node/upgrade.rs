@@ -85,7 +85,7 @@ pub(super) struct Upgrade {
     pub prepared: ClusterVersion,
     /// `is_connected` is not kept here.
     peers: BTreeMap<NodeId, MemberVersion>,
-    /// Since when every member is known to support what this one does.
+    /// Since when every member is known to support what this one does, and none holds the version.
     all_upgraded_since_ms: Option<u64>,
     /// Operators' requests to finalize, with their deadlines.
     waiting: Vec<(Token, u64)>,
@@ -140,8 +140,7 @@ impl Core {
     }
 
     pub fn upgrade_status(&self) -> UpgradeStatus {
-        let is_held = self.member_versions().any(|(_, it)| it.report.is_some_and(|it| it.hold));
-        let due_ms = self.automatic_due_ms().filter(|_| !is_held);
+        let due_ms = self.automatic_due_ms();
         UpgradeStatus {
             cluster_version: self.root.version,
             members: self.member_versions().collect(),
@@ -263,7 +262,10 @@ impl Core {
         let Some(target) = self.upgrade_target() else { return };
         let now = self.now_ms;
         let is_member = self.root.members.contains_key(&self.config.node);
-        let all_upgraded = is_member && self.member_versions().all(|(_, it)| it.supports(target));
+        // The delay does not run during a hold: a restart that forgets the flag must not finalize at once.
+        let is_ready =
+            |it: MemberVersion| it.supports(target) && !it.report.is_some_and(|it| it.hold);
+        let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));
         let since_ms = self.upgrade.all_upgraded_since_ms.unwrap_or(now);
         self.upgrade.all_upgraded_since_ms = all_upgraded.then_some(since_ms);
         let late: Vec<_> = self.upgrade.waiting.extract_if(.., |(_, at)| now >= *at).collect();

@@ -59,8 +59,8 @@ impl Upgrade {
             }
         }
         Err(Failure::from(
-            "no reachable member has a cluster version: they run Quorate 0.1, which counts as \
-             version 1, or etcd"
+            "no reachable member supports this command: they run Quorate 0.1 or etcd. It works \
+             once one member has been upgraded"
                 .to_string(),
         ))
     }
@@ -71,7 +71,18 @@ impl Upgrade {
             Upgrade::Status => client.status(UpgradeStatusRequest {}).await,
             Upgrade::Finalize => client.finalize(UpgradeFinalizeRequest {}).await,
         };
-        Ok(response?.into_inner())
+        response.map(tonic::Response::into_inner).map_err(|status| {
+            let is_late = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
+                || status.message().starts_with("etcdserver: request timed out");
+            match self {
+                Upgrade::Finalize if is_late => Status::aborted(
+                    "finalization timed out: a member does not respond, or there is no quorum. \
+                     Some members may already require the new version; see \"quorate ctl upgrade \
+                     status\", and run this command again when all members are healthy",
+                ),
+                _ => status,
+            }
+        })
     }
 }
 

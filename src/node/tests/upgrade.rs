@@ -151,6 +151,20 @@ fn finalization_is_automatic_after_a_day_unless_one_member_holds_it() {
     }
 }
 
+#[test]
+fn the_day_begins_when_a_hold_ends() {
+    let mut cluster = upgraded(|_, _| {});
+    let holder = cluster.ids().into_iter().find(|id| Some(*id) != cluster.leader(ROOT)).unwrap();
+    for hold in [true, false] {
+        cluster.nodes.get_mut(&holder).unwrap().config.core.upgrade.hold = hold;
+        restart_with(&mut cluster, holder, V2);
+        cluster.run(3_000);
+        cluster.now_ms += 23 * HOUR_MS;
+        cluster.run(3_000);
+        assert_eq!(formats(&cluster), [4; 6]);
+    }
+}
+
 fn proposal(command: RootCommand) -> Bytes {
     let id = RequestId { origin: 1, seq: 1 };
     encode_proposal(&Proposal { id, caller: None, command: command.into() })
