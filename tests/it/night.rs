@@ -170,7 +170,7 @@ fn what_took_long_is_named_and_counted() {
     // Nothing is fast enough for these.
     let flags = [
         "--warning-apply-duration=0s",
-        "--warning-unary-request-duration=0s",
+        "--warning-unary-request-duration=1ns",
         "--metrics=extensive",
     ];
     let cluster = Cluster::start("slow", 1, &flags);
