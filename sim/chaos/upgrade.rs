@@ -285,6 +285,8 @@ impl World {
         let end_us = self.now_us + self.bound_us();
         while can_finalize(self) && !is_final(self) && self.now_us < end_us {
             if let Some(m) = self.up().into_iter().find(|m| !self.is_removed(*m)) {
+                // The transport keeps all peers connected; here a connection is made only for a message.
+                self.dial_everybody(m)?;
                 self.ask_to_finalize(m);
             }
             self.run_to(self.now_us + self.plan.election_us(), is_final)?;
