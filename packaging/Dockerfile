@@ -1,21 +1,21 @@
-# The server and its tools in an image without anything else: no shell, no user but a number, data in /data.
+# A minimal image with the server and its tools. It has no shell, runs as UID 65532 and stores its data in /data.
 #
 #   packaging/package.sh && docker build -f packaging/Dockerfile -t quorate:0.2.0 target/package/image
 #   docker run -p 2379:2379 -v quorate:/data quorate:0.2.0 \
 #     --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://localhost:2379
 #
-# The image for kubeadm differs in its user and its name (docs/kubernetes.md):
+# For kubeadm, build an image that runs as root and is named etcd (docs/kubernetes.md):
 #
 #   docker build -f packaging/Dockerfile --build-arg RUN_AS=0:0 -t REGISTRY/etcd:3.6.14-quorate.0.2.0 target/package/image
 FROM scratch
-# Given by the builder.
+# Set automatically by BuildKit.
 ARG TARGETARCH
 COPY ${TARGETARCH}/ /
 COPY --chown=65532:65532 data /data
-# kubeadm's manifest names no user, and its certificates and data directory belong to root.
+# kubeadm's manifest sets no user, and its certificates and data directory belong to root.
 ARG RUN_AS=65532:65532
 USER ${RUN_AS}
-# A pod's `command` replaces the entry point and is looked up here; kubeadm's is `etcd`.
+# A pod's `command` replaces the entry point and is looked up in PATH. kubeadm uses `etcd`.
 ENV PATH=/usr/bin
 VOLUME /data
 WORKDIR /data

@@ -1,4 +1,4 @@
-# For Prometheus; docs/monitoring.md says of each what it means and what to do. The job's name is what `job` matches.
+# Prometheus alerting rules, explained in docs/monitoring.md. The name of the scrape job must contain "quorate" or "etcd".
 groups:
   - name: quorate
     rules:
@@ -6,13 +6,17 @@ groups:
         expr: etcd_server_has_leader{job=~".*(etcd|quorate).*"} == 0
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.instance }} knows no leader" }
+        annotations:
+          summary: "Member {{ $labels.instance }} has no leader"
+          description: "The member cannot serve writes or linearizable reads. Check that a majority of the members are running and can reach each other at their peer URLs."
       - alert: QuorateDown
         expr: max by (job) (up{job=~".*(etcd|quorate).*"}) == 0
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.job }}: no member answers" }
-      # What the members say of each other: of one that is gone nobody else may know.
+        annotations:
+          summary: "{{ $labels.job }}: Prometheus cannot scrape any member"
+          description: "Either all members are down, or Prometheus cannot reach them. See docs/failures.md."
+      # Uses the members' peer connections, because a lost member may also have disappeared from Prometheus' targets.
       - alert: QuorateQuorumAtRisk
         expr: |
           count by (job) (
@@ -21,35 +25,47 @@ groups:
           ) >= floor((max by (job) (count by (job, instance) (quorate_member_is_learner == 0)) - 1) / 2)
         for: 3m
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.job }}: one more member lost, and nothing can be written" }
+        annotations:
+          summary: "{{ $labels.job }}: the cluster cannot tolerate another member failure"
+          description: "Losing one more voting member leaves the cluster without a quorum, unless it has lost it already. Restart or replace the unreachable members now."
       - alert: QuorateMemberDown
         expr: max by (job, Remote) (etcd_network_active_peers{job=~".*(etcd|quorate).*"}) == 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.job }}: no other member reaches {{ $labels.Remote }}" }
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.Remote }} is unreachable from all other members"
+          description: "Restart the member, or replace it as described in docs/recovery/one-member.md."
       - alert: QuorateAlarm
         expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms{job=~".*(etcd|quorate).*"}) > 0
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.job }}: {{ $labels.alarm_type }} of member {{ $labels.server_id }}" }
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.server_id }} has a {{ $labels.alarm_type }} alarm"
+          description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; replace the member."
       - alert: QuorateDiskFull
         expr: max by (job, instance, file) (quorate_disk_full) == 1
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.instance }}: the disk of its {{ $labels.file }} is full" }
+        annotations:
+          summary: "Member {{ $labels.instance }}: the disk that holds its {{ $labels.file }} is full"
+          description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
       - alert: QuorateSpaceLow
         expr: |
           etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|quorate).*"}
             / (etcd_server_quota_backend_bytes > 0) > 0.8
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota" }
+        annotations:
+          summary: "Member {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its storage quota"
+          description: "At the quota, writes that add data are refused. Compact the history, delete keys, or raise --quota-backend-bytes."
       - alert: QuorateKeyspaceSpaceLow
         expr: max by (job, keyspace) (quorate_keyspace_bytes / (quorate_keyspace_quota_bytes > 0)) > 0.8
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "keyspace {{ $labels.keyspace }} has used {{ $value | humanizePercentage }} of its quota" }
+        annotations:
+          summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} has used {{ $value | humanizePercentage }} of its storage quota"
+          description: "At the quota, this keyspace refuses writes that add data. Compact its history, delete keys, or raise the quota with 'quorate ctl keyspace quota'."
       # Each member reports the keyspaces as it sees them. One that is cut off from the leader sees all of them as lost,
-      # so it counts only while no member has a leader.
+      # so its report is used only while no member has a leader.
       - alert: QuorateKeyspaceUnavailable
         expr: |
           max by (job, keyspace) (
@@ -58,7 +74,9 @@ groups:
           )
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} has lost its quorum or all its replicas" }
+        annotations:
+          summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} is unavailable"
+          description: "The keyspace has no leader, no quorum or no reachable replica. Run 'quorate ctl diagnose' to see which members it needs."
       # quorate_keyspace_unhealthy names at most 100 keyspaces.
       - alert: QuorateManyKeyspacesUnavailable
         expr: |
@@ -68,7 +86,9 @@ groups:
           ) > 100
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.job }}: {{ $value }} keyspaces are unavailable, more than the alerts name" }
+        annotations:
+          summary: "{{ $labels.job }}: {{ $value }} keyspaces are unavailable"
+          description: "QuorateKeyspaceUnavailable names at most 100 keyspaces. Run 'quorate ctl keyspace list' to see all of them."
       - alert: QuorateKeyspaceUnderReplicated
         expr: |
           max by (job, keyspace) (
@@ -77,48 +97,66 @@ groups:
           )
         for: 15m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} is under-replicated" }
+        annotations:
+          summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} is under-replicated"
+          description: "The keyspace is serving, but has fewer reachable replicas than its replication factor. Restart or replace the unreachable members, or add a member."
       - alert: QuorateSpaceGoneSoon
         expr: |
           predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|quorate).*"}[4h], 4 * 3600)
             > (etcd_server_quota_backend_bytes > 0)
         for: 30m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} will have used its quota within four hours" }
+        annotations:
+          summary: "Member {{ $labels.instance }} is projected to reach its storage quota within 4 hours"
+          description: "Find the growing keys with 'quorate ctl du'. Compact the history, delete keys, or raise --quota-backend-bytes."
       - alert: QuorateLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total{job=~".*(etcd|quorate).*"}[15m]) >= 4
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} has seen {{ $value | humanize }} new leaders in a quarter of an hour" }
+        annotations:
+          summary: "Member {{ $labels.instance }} has seen {{ $value | humanize }} leader changes in 15 minutes"
+          description: "Writes pause during each election. The usual causes are a slow disk, a slow network or too little CPU."
       - alert: QuorateSlowDisk
         expr: |
           histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*(etcd|quorate).*"}[5m])) > 0.05
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }}: one sync in a hundred takes {{ $value | humanizeDuration }} or more" }
+        annotations:
+          summary: "Member {{ $labels.instance }} has a slow disk: WAL fsync p99 is {{ $value | humanizeDuration }}"
+          description: "Every write waits for an fsync on a majority of the members. Give the member a dedicated SSD."
       - alert: QuorateSlowNetwork
         expr: |
           histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*(etcd|quorate).*"}[5m])) > 0.15
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} waits {{ $value | humanizeDuration }} for member {{ $labels.To }}" }
+        annotations:
+          summary: "Member {{ $labels.instance }} has a slow connection to member {{ $labels.To }}: round-trip p99 is {{ $value | humanizeDuration }}"
+          description: "Check the network between the members. If the latency is expected, raise --heartbeat-interval and --election-timeout."
       - alert: QuorateFailedProposals
         expr: increase(etcd_server_proposals_failed_total{job=~".*(etcd|quorate).*"}[15m]) > 5
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }}: {{ $value | humanize }} writes were not decided" }
+        annotations:
+          summary: "Member {{ $labels.instance }} had {{ $value | humanize }} failed proposals in 15 minutes"
+          description: "Writes failed or timed out, and some of them may still have been applied. Check for leader changes, a lost quorum, or a slow disk or network."
       - alert: QuorateFewFiles
         expr: process_open_fds{job=~".*(etcd|quorate).*"} / process_max_fds > 0.8
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its file descriptors" }
+        annotations:
+          summary: "Member {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its file descriptors"
+          description: "Near the limit, the member refuses new connections. Raise LimitNOFILE, or find the client that leaks connections."
       - alert: QuorateBackupLate
         expr: quorate_backup_lag_seconds > 300 or time() - quorate_backup_alive_timestamp_seconds > 300
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "The backup is {{ $value | humanizeDuration }} behind" }
+        annotations:
+          summary: "The continuous backup is {{ $value | humanizeDuration }} behind"
+          description: "Writes since then are not backed up. Check that 'quorate utl backup run' is running and can reach the cluster and the backup location."
       - alert: QuorateBackupIncomplete
         expr: quorate_backup_keyspace_followed == 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "Keyspace {{ $labels.keyspace }} is not being backed up" }
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} is not being backed up"
+          description: "The continuous backup cannot read this keyspace. Run 'quorate utl backup list' on the backup location to see why."

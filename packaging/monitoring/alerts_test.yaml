@@ -15,7 +15,7 @@ tests:
       - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="a"}', values: '0x30' }
       - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="b"}', values: '0x30' }
       - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="c"}', values: '0x30' }
-      # A learner that is away puts no quorum at risk.
+      # An unreachable learner does not put the quorum at risk.
       - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="d"}', values: '1x10' }
       - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="d"}', values: '0x9 stale' }
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="store"}', values: '0x30' }
@@ -44,56 +44,76 @@ tests:
         alertname: QuorateDiskFull
         exp_alerts:
           - exp_labels: { job: quorate, instance: a, file: wal, severity: critical }
-            exp_annotations: { summary: "a: the disk of its wal is full" }
+            exp_annotations:
+              summary: "Member a: the disk that holds its wal is full"
+              description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
       - { eval_time: 9m, alertname: QuorateQuorumAtRisk }
       - eval_time: 15m
         alertname: QuorateQuorumAtRisk
         exp_alerts:
           - exp_labels: { job: quorate, severity: critical }
-            exp_annotations: { summary: "quorate: one more member lost, and nothing can be written" }
+            exp_annotations:
+              summary: "quorate: the cluster cannot tolerate another member failure"
+              description: "Losing one more voting member leaves the cluster without a quorum, unless it has lost it already. Restart or replace the unreachable members now."
       - { eval_time: 15m, alertname: QuorateMemberDown }
       - eval_time: 25m
         alertname: QuorateMemberDown
         exp_alerts:
           - exp_labels: { job: quorate, Remote: c, severity: warning }
-            exp_annotations: { summary: "quorate: no other member reaches c" }
+            exp_annotations:
+              summary: "quorate: member c is unreachable from all other members"
+              description: "Restart the member, or replace it as described in docs/recovery/one-member.md."
       - { eval_time: 20m, alertname: QuorateNoLeader }
       - eval_time: 23m
         alertname: QuorateNoLeader
         exp_alerts:
           - exp_labels: { job: quorate, instance: a, severity: critical }
-            exp_annotations: { summary: "a knows no leader" }
+            exp_annotations:
+              summary: "Member a has no leader"
+              description: "The member cannot serve writes or linearizable reads. Check that a majority of the members are running and can reach each other at their peer URLs."
       - eval_time: 15m
         alertname: QuorateAlarm
         exp_alerts:
           - exp_labels: { job: quorate, alarm_type: NOSPACE, server_id: 8e9e05c52164694d, severity: critical }
-            exp_annotations: { summary: "quorate: NOSPACE of member 8e9e05c52164694d" }
+            exp_annotations:
+              summary: "quorate: member 8e9e05c52164694d has a NOSPACE alarm"
+              description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; replace the member."
       - eval_time: 15m
         alertname: QuorateSpaceLow
         exp_alerts:
           - exp_labels: { job: quorate, instance: a, severity: warning }
-            exp_annotations: { summary: "a has used 85% of its quota" }
+            exp_annotations:
+              summary: "Member a has used 85% of its storage quota"
+              description: "At the quota, writes that add data are refused. Compact the history, delete keys, or raise --quota-backend-bytes."
       - eval_time: 15m
         alertname: QuorateKeyspaceSpaceLow
         exp_alerts:
           - exp_labels: { job: quorate, keyspace: full, severity: warning }
-            exp_annotations: { summary: "keyspace full has used 90% of its quota" }
+            exp_annotations:
+              summary: "quorate: keyspace full has used 90% of its storage quota"
+              description: "At the quota, this keyspace refuses writes that add data. Compact its history, delete keys, or raise the quota with 'quorate ctl keyspace quota'."
       - eval_time: 20m
         alertname: QuorateSlowDisk
         exp_alerts:
           - exp_labels: { job: quorate, instance: a, severity: warning }
-            exp_annotations: { summary: "a: one sync in a hundred takes 115.3ms or more" }
+            exp_annotations:
+              summary: "Member a has a slow disk: WAL fsync p99 is 115.3ms"
+              description: "Every write waits for an fsync on a majority of the members. Give the member a dedicated SSD."
       - eval_time: 20m
         alertname: QuorateBackupLate
         exp_alerts:
           - exp_labels: { severity: warning }
-            exp_annotations: { summary: "The backup is 20m 0s behind" }
+            exp_annotations:
+              summary: "The continuous backup is 20m 0s behind"
+              description: "Writes since then are not backed up. Check that 'quorate utl backup run' is running and can reach the cluster and the backup location."
       - eval_time: 20m
         alertname: QuorateBackupIncomplete
         exp_alerts:
           - exp_labels: { keyspace: shop, severity: warning }
-            exp_annotations: { summary: "Keyspace shop is not being backed up" }
-  # Nobody is left to say anything.
+            exp_annotations:
+              summary: "Keyspace shop is not being backed up"
+              description: "The continuous backup cannot read this keyspace. Run 'quorate utl backup list' on the backup location to see why."
+  # All members are down.
   - interval: 1m
     input_series:
       - { series: 'up{job="quorate",instance="a"}', values: '1x5 0x10' }
@@ -104,7 +124,9 @@ tests:
         alertname: QuorateDown
         exp_alerts:
           - exp_labels: { job: quorate, severity: critical }
-            exp_annotations: { summary: "quorate: no member answers" }
+            exp_annotations:
+              summary: "quorate: Prometheus cannot scrape any member"
+              description: "Either all members are down, or Prometheus cannot reach them. See docs/failures.md."
   # Keyspace health. Member c is cut off, and from minute 20 on no member has a leader.
   - interval: 1m
     input_series:
@@ -125,7 +147,9 @@ tests:
         alertname: QuorateKeyspaceUnavailable
         exp_alerts:
           - exp_labels: { job: quorate, keyspace: shop, severity: critical }
-            exp_annotations: { summary: "quorate: keyspace shop has lost its quorum or all its replicas" }
+            exp_annotations:
+              summary: "quorate: keyspace shop is unavailable"
+              description: "The keyspace has no leader, no quorum or no reachable replica. Run 'quorate ctl diagnose' to see which members it needs."
       - { eval_time: 12m, alertname: QuorateKeyspaceUnavailable }
       - { eval_time: 12m, alertname: QuorateManyKeyspacesUnavailable }
       - { eval_time: 12m, alertname: QuorateKeyspaceUnderReplicated }
@@ -133,14 +157,20 @@ tests:
         alertname: QuorateKeyspaceUnderReplicated
         exp_alerts:
           - exp_labels: { job: quorate, keyspace: blog, severity: warning }
-            exp_annotations: { summary: "quorate: keyspace blog is under-replicated" }
+            exp_annotations:
+              summary: "quorate: keyspace blog is under-replicated"
+              description: "The keyspace is serving, but has fewer reachable replicas than its replication factor. Restart or replace the unreachable members, or add a member."
       - eval_time: 22m
         alertname: QuorateKeyspaceUnavailable
         exp_alerts:
           - exp_labels: { job: quorate, keyspace: blog, severity: critical }
-            exp_annotations: { summary: "quorate: keyspace blog has lost its quorum or all its replicas" }
+            exp_annotations:
+              summary: "quorate: keyspace blog is unavailable"
+              description: "The keyspace has no leader, no quorum or no reachable replica. Run 'quorate ctl diagnose' to see which members it needs."
       - eval_time: 22m
         alertname: QuorateManyKeyspacesUnavailable
         exp_alerts:
           - exp_labels: { job: quorate, severity: critical }
-            exp_annotations: { summary: "quorate: 500 keyspaces are unavailable, more than the alerts name" }
+            exp_annotations:
+              summary: "quorate: 500 keyspaces are unavailable"
+              description: "QuorateKeyspaceUnavailable names at most 100 keyspaces. Run 'quorate ctl keyspace list' to see all of them."

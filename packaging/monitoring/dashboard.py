@@ -15,30 +15,30 @@ def rate(metric, by="instance", more=""):
 
 # Title, unit, what it says, and queries with their legends; a row's name stands alone.
 PANELS = [
-    "Now",
-    ("Members that answer", "none", "Of all that Prometheus asks.", [(f"sum(up{{{JOB}}})", "")]),
-    ("Leader", "none", "Members that know one: as many as there are.", [(f"sum(etcd_server_has_leader{{{JOB}}})", "")]),
-    ("New leaders in an hour", "none", "More than a few: disk, network or processor are too slow.",
+    "Overview",
+    ("Members up", "none", "Number of members that Prometheus can scrape.", [(f"sum(up{{{JOB}}})", "")]),
+    ("Members with a leader", "none", "In a healthy cluster this equals the number of members.", [(f"sum(etcd_server_has_leader{{{JOB}}})", "")]),
+    ("Leader changes in the last hour", "none", "More than a few usually indicates a slow disk, a slow network or too little CPU.",
      [(f"max(increase(etcd_server_leader_changes_seen_total{{{JOB}}}[1h]))", "")]),
-    ("Keys", "short", "Live keys.", [(f"max(etcd_debugging_mvcc_keys_total{{{JOB}}})", "")]),
+    ("Keys", "short", "Number of keys in the default keyspace.", [(f"max(etcd_debugging_mvcc_keys_total{{{JOB}}})", "")]),
     "Clients",
-    ("Requests a second", "reqps", "By RPC.", [(rate("grpc_server_handled_total", "grpc_method") + " > 0", "{{grpc_method}}")]),
-    ("Refused or failed a second", "reqps", "By code; what a client has done wrong is here too.",
+    ("Request rate", "reqps", "Completed gRPC requests per second, by method.", [(rate("grpc_server_handled_total", "grpc_method") + " > 0", "{{grpc_method}}")]),
+    ("Error rate", "reqps", "Failed gRPC requests per second, by status code. Includes client errors such as invalid arguments.",
      [(rate("grpc_server_handled_total", "grpc_code", ', grpc_code!="OK"') + " > 0", "{{grpc_code}}")]),
-    ("Watchers", "short", "Those that lag have not been told of everything yet.",
-     [(f"etcd_debugging_mvcc_watcher_total{{{JOB}}}", "{{instance}}"), (f"etcd_debugging_mvcc_slow_watcher_total{{{JOB}}} > 0", "{{instance}} lag")]),
-    ("To and from clients", "Bps", "Bytes sent and received.",
+    ("Watchers", "short", "Watchers on each member. Slow watchers are those that are behind the current revision.",
+     [(f"etcd_debugging_mvcc_watcher_total{{{JOB}}}", "{{instance}}"), (f"etcd_debugging_mvcc_slow_watcher_total{{{JOB}}} > 0", "{{instance}} slow")]),
+    ("Client traffic", "Bps", "Bytes per second sent to and received from clients.",
      [(rate("etcd_network_client_grpc_sent_bytes_total"), "{{instance}} sent"), (rate("etcd_network_client_grpc_received_bytes_total"), "{{instance}} received")]),
     "Disk and network",
-    ("Sync of the log, 99 of 100", "s", "Every write waits for it: below 10 ms is good, above 50 ms is an alert.", [(p99("etcd_disk_wal_fsync_duration_seconds"), "{{instance}}")]),
-    ("Round trip between members, 99 of 100", "s", "To be well below --heartbeat-interval.", [(p99("etcd_network_peer_round_trip_time_seconds", "instance, To"), "{{instance}} to {{To}}")]),
-    ("Store against quota", "bytes", "In use, and the quota; the file may be longer.",
+    ("WAL fsync latency (p99)", "s", "Every write waits for an fsync. Aim for less than 10 ms; QuorateSlowDisk fires above 50 ms.", [(p99("etcd_disk_wal_fsync_duration_seconds"), "{{instance}}")]),
+    ("Peer round-trip time (p99)", "s", "This should stay well below --heartbeat-interval.", [(p99("etcd_network_peer_round_trip_time_seconds", "instance, To"), "{{instance}} to {{To}}")]),
+    ("DB size in use and quota", "bytes", "Bytes of the store that hold data. The store file can be larger, because it also contains free pages.",
      [(f"etcd_mvcc_db_total_size_in_use_in_bytes{{{JOB}}}", "{{instance}}"), (f"max(etcd_server_quota_backend_bytes{{{JOB}}})", "quota")]),
-    ("Entries not applied yet", "short", "How far a member is behind what is decided.",
+    ("Apply lag", "short", "Raft entries that are committed but not yet applied on each member.",
      [(f"etcd_server_proposals_committed_total{{{JOB}}} - etcd_server_proposals_applied_total{{{JOB}}}", "{{instance}}")]),
     "Process",
-    ("Processor", "percentunit", "1 is a whole core.", [(rate("process_cpu_seconds_total"), "{{instance}}")]),
-    ("Memory", "bytes", "Resident.", [(f"process_resident_memory_bytes{{{JOB}}}", "{{instance}}")]),
+    ("CPU usage", "percentunit", "CPU time of each member. 100% is one core.", [(rate("process_cpu_seconds_total"), "{{instance}}")]),
+    ("Memory usage", "bytes", "Resident memory of each member.", [(f"process_resident_memory_bytes{{{JOB}}}", "{{instance}}")]),
 ]
 
 source = {"type": "prometheus", "uid": "${datasource}"}
@@ -47,7 +47,7 @@ for panel in PANELS:
     if isinstance(panel, str):
         y, column = y + (height if column else 0), 0
         panels.append({"type": "row", "title": panel, "collapsed": False, "panels": [], "gridPos": {"x": 0, "y": y, "w": 24, "h": 1}})
-        y, is_stat = y + 1, panel == "Now"
+        y, is_stat = y + 1, panel == "Overview"
         continue
     title, unit, description, queries = panel
     width, height = (6, 4) if is_stat else (12, 8)

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: quorate
-description: A replicated key-value store that speaks etcd's API
+description: A replicated, strongly consistent key-value store that is compatible with the etcd v3 API
 type: application
 version: 0.2.0
 appVersion: 0.2.0

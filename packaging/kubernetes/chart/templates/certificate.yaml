@@ -14,6 +14,6 @@ spec:
     - {{ include "name" . }}.{{ .Release.Namespace }}.svc
     - {{ include "name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.tls.clusterDomain }}
     - "*.{{ include "peers" . }}"
-    # As members' addresses are looked up.
+    # A reverse DNS lookup of a peer's address returns this fully qualified name.
     - "*.{{ include "peers" . }}.{{ .Values.tls.clusterDomain }}"
 {{- end }}

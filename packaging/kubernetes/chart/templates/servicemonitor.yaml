@@ -10,7 +10,7 @@ spec:
     matchLabels: {{- include "labels" . | nindent 6 }}
   endpoints:
     - port: metrics
-      # The alerts look for the first word, and tell clusters apart by the rest.
+      # The alerting rules match "quorate" in the job label, and use the rest to distinguish clusters.
       relabelings:
         - { targetLabel: job, replacement: "quorate/{{ .Release.Namespace }}/{{ .Release.Name }}" }
 {{- end }}

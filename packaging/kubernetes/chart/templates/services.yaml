@@ -9,7 +9,7 @@ spec:
     - { name: client, port: 2379, targetPort: client }
     - { name: metrics, port: 2381, targetPort: metrics }
 ---
-# Members find each other before they are ready.
+# Headless service for peers. Members must resolve each other's names before they are ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,7 +1,7 @@
-{{- if not (has (int .Values.replicas) (list 1 3 5)) }}{{ fail "replicas: 1, 3 or 5" }}{{ end }}
+{{- if not (has (int .Values.replicas) (list 1 3 5)) }}{{ fail (printf "replicas must be 1, 3 or 5, but is %v" .Values.replicas) }}{{ end }}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "name" .) }}
 {{- if and $running (not (has (printf "--initial-cluster=%s" (include "cluster" .)) (first $running.spec.template.spec.containers).args)) }}
-{{- fail "replicas and tls.enabled are chosen once: the members would not know each other" }}
+{{- fail "replicas and tls.enabled cannot be changed after installation, because they determine the members' peer URLs. Set them back to their installed values, or install a new release" }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -11,7 +11,7 @@ metadata:
 spec:
   serviceName: {{ include "name" . }}-peers
   replicas: {{ .Values.replicas }}
-  # The first member serves once a majority is there.
+  # No member becomes ready without a quorum, so the pods must start together.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}
@@ -87,7 +87,7 @@ spec:
             - --peer-key-file=/tls/tls.key
             - --peer-trusted-ca-file=/tls/ca.crt
             - --peer-client-cert-auth=true
-            # The same authority signs for clients.
+            # The same CA signs client certificates, so accept only the members' certificate from peers.
             - --peer-cert-allowed-hostname={{ include "name" . }}-0.{{ include "peers" . }}
             {{- end }}
             {{- range $name, $value := .Values.flags }}
