@@ -9,7 +9,7 @@
 use super::action::{Action, Answer, Token};
 use super::bell::{self, Bell};
 use super::membership::MembershipChange;
-use super::metrics::Page;
+use super::metrics::{Page, Type};
 use super::share::Share;
 use super::shared::{Ended, Shared, lock};
 use super::slots::{Figures, GroupSlot};
@@ -271,6 +271,12 @@ impl NodeHandle {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
         self.shared.metrics.tell(page, self.shared.node, &peers, &self.shared.lanes);
         self.shared.metrics.file_age(page, self.shared.io.clock.now());
+        let name = "quorate_peer_initial_state_mismatch";
+        let help = "1 for each peer that is refused because it started from different data.";
+        page.family(name, Type::Gauge, help);
+        for peer in self.shared.streams.get().iter().flat_map(|it| it.mismatched_peers()) {
+            page.value(name, &[("Remote", &peer.to_string())], 1);
+        }
     }
 
     /// Queues `action` and waits for its answer. A full queue refuses at once.

@@ -23,7 +23,7 @@ use crate::transport::{
 use crate::types::url::address_of;
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use bytes::{Bytes, BytesMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ pub struct Streams {
     shared: OnceLock<Weak<Shared>>,
     /// Lines in the log about peers that refuse this member.
     refusals_told: Allowance,
+    /// Peers refused for having another initial state, until a connection to them succeeds.
+    mismatched: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Streams {
@@ -62,6 +64,7 @@ impl Streams {
             told: Mutex::default(),
             shared: OnceLock::new(),
             refusals_told: Allowance::new(10 * ASK_EVERY, 10, 1),
+            mismatched: Mutex::default(),
         })
     }
 
@@ -213,6 +216,12 @@ impl Streams {
         let counters = peers.counters().into_iter();
         counters.map(|(id, counters)| (id, PeerNow { counters, is_up: peers.is_up(id) })).collect()
     }
+    /// The current members whose initial state differs from this member's.
+    pub(super) fn mismatched_peers(&self) -> Vec<NodeId> {
+        let mismatched = lock(&self.mismatched).clone();
+        let known = lock(&self.known);
+        mismatched.into_iter().filter(|id| known.contains_key(id)).collect()
+    }
     pub fn stop(&self) {
         if let Some(peers) = self.peers.get() {
             peers.stop();
@@ -247,6 +256,7 @@ impl Streams {
             PeerEvent::Up { peer } => {
                 tracing::info!("remote-peer-id" = %peer, "peer became active");
                 lock(&self.book).accepted_by(peer);
+                lock(&self.mismatched).remove(&peer);
                 if let Some(release) = self.release(peer) {
                     shared.core.send(Action::PeerSupports { peer, version: release.supported });
                 }
@@ -305,6 +315,9 @@ impl Streams {
                 }
                 _ => {}
             },
+            PeerEvent::Refused { refusal: Refusal::InitialStateMismatch { id, .. }, .. } => {
+                lock(&self.mismatched).insert(id);
+            }
             PeerEvent::Refused { .. } => {}
         }
     }
