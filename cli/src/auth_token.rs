@@ -55,7 +55,7 @@ impl TokenOptions {
                 let unknown = given.into_keys().map(str::to_owned).collect();
                 Ok(TokenOptions::Jwt { method, private, public, ttl_ms, unknown })
             }
-            other => Err(wrong(format!("{other} is not known: say simple or jwt"))),
+            other => Err(wrong(format!("unknown token type {other}: expected simple or jwt"))),
         }
     }
 
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused_with_the_reason() {
         for (text, why) in [
-            ("other", "is not known: say simple or jwt"),
+            ("other", "unknown token type other: expected simple or jwt"),
             ("jwt", "sign-method is missing"),
             ("jwt,sign-method=HS256,ttl=5", "ttl=5 is not a positive duration"),
             ("jwt,sign-method=HS256,ttl=0s", "ttl=0s is not a positive duration"),

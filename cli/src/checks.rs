@@ -67,7 +67,7 @@ impl Checks<'_> {
             Some(_) => {
                 self.wrong(format!("--{name}={text} is too small: it must be at least {least}"));
             }
-            None => self.wrong(format!("--{name}={text} is not a number that fits")),
+            None => self.wrong(format!("--{name}={text} is not an integer in the allowed range")),
         }
         let default = default().and_then(|value| T::try_from(value).ok());
         default.unwrap_or_else(|| panic!("--{name} has no number as its default"))
@@ -82,7 +82,7 @@ impl Checks<'_> {
     pub fn switch(&mut self, name: &str) -> bool {
         let text = self.typed.value(name);
         truth(text).unwrap_or_else(|| {
-            self.wrong(format!("--{name}={text} is no switch: say true or false"));
+            self.wrong(format!("--{name}={text} is not a boolean: expected true or false"));
             false
         })
     }
@@ -94,7 +94,7 @@ impl Checks<'_> {
             return second.1;
         }
         if text != first.0 {
-            self.wrong(format!("--{name}={text} is unknown: say {} or {}", first.0, second.0));
+            self.wrong(format!("--{name}={text} is invalid: expected {} or {}", first.0, second.0));
         }
         first.1
     }
@@ -105,7 +105,9 @@ impl Checks<'_> {
         match millis(text) {
             Some(0) if ZERO_IS_DEFAULT.contains(&name) => self.warn_of_default(name),
             Some(ms) => return ms,
-            None => self.wrong(format!("--{name}={text} is no time: say 5s, 10m or 500ms")),
+            None => self.wrong(format!(
+                "--{name}={text} is not a duration: expected a value such as 5s, 10m or 500ms"
+            )),
         }
         millis(Typed::default().value(name)).unwrap_or_default()
     }
@@ -138,8 +140,8 @@ impl Checks<'_> {
             let is_address = url.host().parse::<std::net::IpAddr>().is_ok();
             if !is_address && url.host() != "localhost" {
                 self.wrong(format!(
-                    "--{flag}: expected IP in URL for binding ({url}): a listener needs an \
-                     address of this machine, 0.0.0.0 for all of them"
+                    "--{flag}: expected IP in URL for binding ({url}): use an IP address of this \
+                     machine, or 0.0.0.0 for all interfaces"
                 ));
             }
         }
@@ -150,13 +152,17 @@ impl Checks<'_> {
     pub fn advertised_urls(&mut self, flag: &str) -> Vec<Url> {
         let list = self.urls(flag);
         if list.is_empty() && self.problems.is_empty() {
-            self.wrong(format!("--{flag} is empty: name a URL that others can dial"));
+            self.wrong(format!(
+                "--{flag} is empty: set it to a URL at which this member can be reached"
+            ));
         }
         for url in &list {
             if url.host().is_empty() && !url.scheme().is_unix() {
-                self.wrong(format!("--{flag}: {url} has no host: name one that others can dial"));
+                self.wrong(format!(
+                    "--{flag}: {url} has no host: add one at which this member can be reached"
+                ));
             } else if url.is_unspecified() {
-                self.warnings.push(format!("--{flag}: no other machine can dial {url}"));
+                self.warnings.push(format!("--{flag}: other machines cannot connect to {url}"));
             }
         }
         list

@@ -8,8 +8,10 @@ use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-/// Commands that etcd's tools lack. They do not make an abbreviation of one of etcd's ambiguous.
-const OWN_COMMANDS: [&str; 7] = ["diagnose", "du", "history", "manual", "top", "upgrade", "verify"];
+/// Commands that were added beside existing ones, etcd's or released ones. They do not make an
+/// abbreviation of those ambiguous.
+const OWN_COMMANDS: [&str; 8] =
+    ["diagnose", "du", "history", "manual", "placement", "top", "upgrade", "verify"];
 
 /// Commands for which etcd's tools ignore arguments.
 const IGNORE_ARGUMENTS: [&str; 12] = [
@@ -126,7 +128,10 @@ impl<'a> Path<'a> {
     }
 
     fn long(&self, name: &[u8]) -> Option<&'a Arg> {
-        self.flag(|flag| flag.get_long().is_some_and(|long| long.as_bytes() == name))
+        self.flag(|flag| {
+            let aliases = flag.get_all_aliases().unwrap_or_default();
+            flag.get_long().into_iter().chain(aliases).any(|long| long.as_bytes() == name)
+        })
     }
 
     fn short(&self, letter: u8) -> Option<&'a Arg> {
@@ -156,7 +161,9 @@ impl<'a> Path<'a> {
     fn subcommand(&self, word: &OsStr) -> Option<&'a Command> {
         let (parent, word) = (self.0.last()?, word.to_str()?);
         parent.find_subcommand(word).or_else(|| {
-            let begin = parent.get_subcommands().filter(|it| it.get_name().starts_with(word));
+            let begin = parent.get_subcommands().filter(|it| {
+                it.get_all_aliases().chain([it.get_name()]).any(|name| name.starts_with(word))
+            });
             let (own, etcds): (Vec<_>, Vec<_>) =
                 begin.partition(|it| OWN_COMMANDS.contains(&it.get_name()));
             match (&etcds[..], &own[..]) {
@@ -216,6 +223,13 @@ mod tests {
             ("t -iw json", "txn --interactive --write-out=json"),
             ("--user a get --user= k", "get k"),
             ("--hex help get", "--hex help get"),
+            (
+                "--copies 3 keyspace create a --owner",
+                "keyspace create --replicas=3 a --enable-auth",
+            ),
+            ("keyspace pl a --on m1", "keyspace place a --members=m1"),
+            ("keyspace where", "keyspace placement"),
+            ("keyspace wh", "keyspace placement"),
             ("get k --nothing 1 --rev", "get k --nothing 1 --rev"),
         ] {
             let args = std::iter::once("ctl").chain(line.split(' ')).map(OsString::from).collect();

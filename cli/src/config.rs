@@ -170,7 +170,7 @@ impl Config {
         if given("listen-client-urls") && !given("advertise-client-urls") {
             flags.wrong(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly: \
-                 name the URLs that clients can reach",
+                 set it to the URLs at which clients can reach this member",
             );
         }
         let client_tls = security::of_clients(flags);
@@ -311,7 +311,7 @@ impl Config {
                     let (name, url) = text.split_once('=').ok_or("expected NAME=URL")?;
                     match is_keyspace_name(name) {
                         true => Ok((name.to_string(), Url::parse(url)?)),
-                        false => Err(format!("no keyspace can be called {name:?}")),
+                        false => Err(format!("{name:?} is not a valid keyspace name")),
                     }
                 });
                 let urls: Result<_, String> = urls.collect();
@@ -337,7 +337,8 @@ impl Config {
             bcrypt_cost: match flags.number("bcrypt-cost", i128::MIN) {
                 cost @ 4..=31 => cost as u32,
                 cost => {
-                    let warning = format!("--bcrypt-cost={cost} is not from 4 to 31: 10 is used");
+                    let warning =
+                        format!("--bcrypt-cost={cost} is outside the range 4 to 31: 10 is used");
                     flags.warnings.push(warning);
                     10
                 }
@@ -401,7 +402,7 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
     let text = flags.typed.value("log-level");
     let level = logging::level(text).unwrap_or_else(|| {
         flags.wrong(format!(
-            "--log-level={text} is unknown: say debug, info, warn, error, panic or fatal"
+            "--log-level={text} is invalid: expected debug, info, warn, error, panic or fatal"
         ));
         tracing::level_filters::LevelFilter::INFO
     });
@@ -410,7 +411,8 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
         _ => flags.choice("log-format", [("json", Format::Json), ("console", Format::Console)]),
     };
     if flags.typed.value("logger") != "zap" {
-        flags.wrong("--logger has one value, which is zap: its lines are what is written");
+        let logger = flags.typed.value("logger");
+        flags.wrong(format!("--logger={logger} is not supported: expected zap"));
     }
     let mut outputs = Vec::new();
     for name in flags.list("log-outputs") {
@@ -458,8 +460,9 @@ fn traces(flags: &mut Checks<'_>) -> Option<TraceOptions> {
     }
     let per_million = rate.try_into().ok().filter(|rate| *rate <= 1_000_000);
     let per_million = flags.take(
-        per_million
-            .ok_or(format!("--distributed-tracing-sampling-rate={rate} is not from 0 to 1000000")),
+        per_million.ok_or(format!(
+            "--distributed-tracing-sampling-rate={rate} is outside the range 0 to 1000000"
+        )),
         0,
     );
     Some(TraceOptions {
@@ -499,7 +502,7 @@ fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
         }
         other => {
             flags.wrong(format!(
-                "--auto-compaction-mode={other} is unknown: say periodic or revision"
+                "--auto-compaction-mode={other} is invalid: expected periodic or revision"
             ));
             None
         }
@@ -576,8 +579,8 @@ pub(super) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
         for url in urls.map_err(|why| ConfigError(format!("--initial-cluster: {why}")))? {
             if let Some(other) = members.iter().find(|(_, urls)| urls.contains(&url)) {
                 return wrong(format!(
-                    "--initial-cluster: {url} is given for {} and for {name}: each member needs \
-                     its own",
+                    "--initial-cluster: {url} is given for both {} and {name}: each member needs \
+                     its own URL",
                     other.0
                 ));
             }
@@ -585,7 +588,7 @@ pub(super) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
         }
     }
     if members.is_empty() {
-        return wrong("--initial-cluster is empty: list name=URL of every first member");
+        return wrong("--initial-cluster is empty: list every initial member as name=URL");
     }
     let member = |(name, mut peer_urls): (&str, Vec<Url>)| {
         peer_urls.sort();
@@ -684,20 +687,20 @@ pub(super) mod tests {
             (&["--listen-peer-urls=https://10.0.0.1:1"], "TLS key/cert (--peer-cert-file"),
             (&["--listen-metrics-urls=https://10.0.0.1:1"], "provided for metrics secure url"),
             (&["--cert-file=a"], "--cert-file and --key-file must both be given"),
-            (&["--auto-compaction-mode=daily"], "say periodic or revision"),
-            (&["--auto-compaction-retention=1d"], "is no time"),
+            (&["--auto-compaction-mode=daily"], "expected periodic or revision"),
+            (&["--auto-compaction-retention=1d"], "is not a duration"),
             (&["--feature-gates=Nope=true"], "unrecognized feature gate: Nope"),
             (&["--listen-client-urls=http://127.0.0.1:1"], "--advertise-client-urls is required"),
             (&["--initial-advertise-peer-urls=http://:1"], "has no host"),
             (&["--election-timeout=499"], "at least as 5 times"),
             (&["--election-timeout=50001"], "is too long"),
             (&["--heartbeat-interval=0"], "must be at least 1"),
-            (&["--max-txn-ops=x"], "--max-txn-ops=x is not a number"),
-            (&["--initial-cluster-state=old"], "say new or existing"),
+            (&["--max-txn-ops=x"], "--max-txn-ops=x is not an integer"),
+            (&["--initial-cluster-state=old"], "expected new or existing"),
             (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "is greater than max"),
-            (&["--max-learners=-1"], "is not a number that fits"),
-            (&["--strict-reconfig-check=maybe"], "say true or false"),
-            (&["--log-level=loud"], "--log-level=loud is unknown"),
+            (&["--max-learners=-1"], "is not an integer in the allowed range"),
+            (&["--strict-reconfig-check=maybe"], "expected true or false"),
+            (&["--log-level=loud"], "--log-level=loud is invalid"),
             (&["--name=a=b"], "--name must not"),
             (&["--initial-cluster=http://1:1"], "is not name=URL"),
             (&["--initial-cluster="], "--initial-cluster is empty"),
@@ -725,7 +728,7 @@ pub(super) mod tests {
         let mut warnings = Vec::new();
         Config::new(&typed, &mut warnings).expect("valid");
         assert!(
-            warnings[0].contains("no other machine can dial http://0.0.0.0:2379"),
+            warnings[0].contains("other machines cannot connect to http://0.0.0.0:2379"),
             "{warnings:?}"
         );
     }

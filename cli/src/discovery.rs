@@ -90,7 +90,11 @@ pub async fn complete<'a>(config: &'a Config, io: &Io) -> Result<Cow<'a, Config>
         }
     };
     for member in &found {
-        tracing::info!(node = member.name, urls = joined(&member.peer_urls), "found first member");
+        tracing::info!(
+            node = member.name,
+            urls = joined(&member.peer_urls),
+            "discovered an initial member"
+        );
     }
     Ok(Cow::Owned(Config { initial_cluster: found, ..config.clone() }))
 }
@@ -156,7 +160,7 @@ async fn by_dns(
     };
     if !urls.iter().any(is_own) {
         return Err(format!(
-            "cannot find local etcd member \"{}\" in SRV records: they have {}, and \
+            "cannot find local etcd member \"{}\" in SRV records: they list {}, but \
              --initial-advertise-peer-urls={}",
             config.name,
             joined(&urls),
@@ -186,7 +190,8 @@ impl Registry<'_> {
         let found = self.read(&size_key, "").await;
         let size = found.first().ok_or_else(|| {
             format!(
-                "discovery: size key not found: write the number of first members to {size_key}"
+                "discovery: size key not found: write the number of initial members to \
+                     {size_key}"
             )
         })?;
         let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.trim().parse().ok());
@@ -209,8 +214,8 @@ impl Registry<'_> {
             if !found.iter().any(|pair| pair.key == own_key.as_bytes()) {
                 if found.len() == size {
                     return Err(format!(
-                        "discovery: cluster is full: {size} members have come to {below} before \
-                         this one"
+                        "discovery: cluster is full: {size} members registered under {below} \
+                         before this one"
                     ));
                 }
                 self.write(&own_key, &own).await;

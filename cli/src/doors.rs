@@ -44,8 +44,12 @@ impl Doors {
             },
             keepalive_timeout: Duration::from_millis(config.keepalive.timeout_ms),
         };
-        let open = server::open(&clients, &options)
-            .map_err(|error| format!("{error}; choose another --listen-client-urls or free it"))?;
+        let open = server::open(&clients, &options).map_err(|error| {
+            format!(
+                "{error}; change --listen-client-urls, or stop the process that uses the \
+                     address"
+            )
+        })?;
 
         let (guests, strangers) = net::guests();
         let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
@@ -57,7 +61,8 @@ impl Doors {
         for url in urls {
             peers.bind(&url.address(), socket).map_err(|error| {
                 format!(
-                    "cannot listen at {url}: {error}; choose another --listen-peer-urls or free it"
+                    "cannot listen at {url}: {error}; change --listen-peer-urls, or stop the \
+                     process that uses the address"
                 )
             })?;
         }
@@ -92,8 +97,8 @@ fn warn_of_plain<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) 
     for url in urls.filter(|url| options.is_on() && !url.scheme().is_secure()) {
         tracing::warn!(
             %url,
-            "scheme is http or unix while certificates are given for this side: they are not used \
-             here"
+            "scheme is http or unix while key and cert files are present; this URL is served \
+             without TLS"
         );
     }
 }

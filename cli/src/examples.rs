@@ -56,8 +56,8 @@ role delete writer
 lock nightly -- ./job.sh
 elect scheduler host-1
 elect scheduler --listen
-keyspace create team-7 --quota=2GiB --copies=3 --owner
-keyspace list -w table
+keyspace create team-7 --quota=2GiB --replicas=3 --enable-auth
+keyspace list
 keyspace quota team-7 4GiB
 keyspace limit team-7 --requests-per-second=500 --bytes-per-second=20MB --history=1h
 keyspace export team-7 team-7.db
@@ -66,16 +66,19 @@ keyspace clone team-7 staging --rev=1000
 keyspace suspend team-7
 keyspace resume team-7
 keyspace delete staging --now
-keyspace where -w table
-keyspace place team-7 --copies=5
-keyspace members -w table
+keyspace placement
+keyspace place team-7 --replicas=5
+keyspace place team-7 --members=m1,m2,m3
+keyspace members
 keyspace zone m1 rack-a
 keyspace drain m1
 make-mirror 10.1.0.1:2379 --prefix=config/
 check perf --load=m
 check datascale --auto-compact
 top --interval=5s
+top --once -w json
 diagnose --report=report.gz
+diagnose -w json
 upgrade status
 upgrade finalize
 du /registry/ --depth=1
@@ -88,10 +91,11 @@ defrag --data-dir=/var/lib/quorate/default
 migrate --data-dir=/var/lib/quorate/default --target-version=3.6
 snapshot status backup.db -w table
 snapshot restore backup.db --data-dir=restored
+snapshot restore /mnt/backups --data-dir=restored --to-time=2026-12-17T21:24:40Z
 snapshot save backup.db --data-dir=/var/lib/quorate/default
 backup run /mnt/backups --endpoints=10.0.0.1:2379
 backup list /mnt/backups
-backup verify /mnt/backups
+backup verify /mnt/backups --to-time=2026-12-17T21:24:40Z
 hashkv backup.db --rev=1000
 completion bash > quorateutl.bash";
 

@@ -103,7 +103,7 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
     let settings = match &*document {
         Node::Null => return Ok(typed),
         Node::Map(settings) => settings,
-        _ => return Err("it is no list of \"flag: value\"".to_string()),
+        _ => return Err("the file must be a YAML mapping of \"flag: value\" entries".to_string()),
     };
     let mut unknown = Vec::new();
     for (key, value) in settings {
@@ -115,12 +115,12 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
         match &**value {
             Node::Map(inner) => set_below(&mut typed, map, "", inner, &mut unknown),
             Node::Null => {}
-            _ => typed.problems.push(format!("{key} must have settings of its own below it")),
+            _ => typed.problems.push(format!("{key} must be a mapping of nested settings")),
         }
     }
     if !unknown.is_empty() {
         let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match nearest(path) {
-            Some(near) if !path.contains('.') => format!("{path} (is {near} meant?)"),
+            Some(near) if !path.contains('.') => format!("{path} (did you mean {near}?)"),
             _ => path.clone(),
         });
         let mut named: Vec<String> = named.collect();
@@ -206,7 +206,7 @@ fn set(typed: &mut Typed, flag: &str, path: &str, value: &Node, unknown: &mut Ve
     };
     match (flag.name, text.as_deref()) {
         (_, None) => {
-            typed.problems.push(format!("{path} must be a text, a number or a list of them"));
+            typed.problems.push(format!("{path} must be a string, a number or a list of them"));
         }
         ("self-signed-cert-validity", Some("0")) => {}
         // The cluster's and the members' ids are derived from the token, even an empty one.
@@ -324,12 +324,12 @@ discovery-config:
     #[test]
     fn what_is_wrong_is_told() {
         assert!(parse("name: [").is_err());
-        assert!(parse("- a").expect_err("a list").contains("no list of"));
+        assert!(parse("- a").expect_err("a list").contains("must be a YAML mapping"));
         let typed = parse("nmae: a\nsocket-options: {x: 1}\nname: {b: 1}").expect("YAML");
         assert_eq!(
             typed.warnings,
-            ["unrecognized keys in --config-file: nmae (is name meant?), socket-options.x"]
+            ["unrecognized keys in --config-file: nmae (did you mean name?), socket-options.x"]
         );
-        assert_eq!(typed.problems, ["name must be a text, a number or a list of them"]);
+        assert_eq!(typed.problems, ["name must be a string, a number or a list of them"]);
     }
 }

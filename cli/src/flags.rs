@@ -14,7 +14,6 @@ use super::duration::nanos;
 use super::table::{FORGOTTEN, Flag, GROUPS, Part, V2, Value, flags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
@@ -134,7 +133,7 @@ impl Typed {
 fn asks(flag: &Flag, value: &str) -> bool {
     let same = match flag.value {
         Value::Switch => truth(value) == truth(flag.default),
-        Value::Named("TIME") => nanos(value).is_some() && nanos(value) == nanos(flag.default),
+        Value::Named("DURATION") => nanos(value).is_some() && nanos(value) == nanos(flag.default),
         Value::Named(_) => value == flag.default,
     };
     !same
@@ -189,8 +188,9 @@ pub fn parse(
         return Err(Exit::fail(
             1,
             format!(
-                "quorate: there is no {command} here: run \"etcd {command} start\" of any etcd 3.5 \
-                 or later in front of quorate, or point clients at the members\n"
+                "quorate: the {command} command is not implemented: run \"etcd {command} \
+                     start\" of any etcd 3.5 or later in front of quorate, or connect clients \
+                     directly to the members\n"
             ),
         ));
     }
@@ -205,8 +205,11 @@ pub fn parse(
         }
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
             let is_asked = super::ctl::command().find_subcommand(&*arg).is_some();
-            let hint =
-                if is_asked { format!(": is 'quorate ctl {arg}' meant?") } else { String::new() };
+            let hint = if is_asked {
+                format!(": did you mean 'quorate ctl {arg}'?")
+            } else {
+                String::new()
+            };
             typed.problems.push(format!("'{arg}' is not a valid flag{hint}"));
             continue;
         };
@@ -226,7 +229,7 @@ pub fn parse(
             None if FORGOTTEN.contains(&name) => true,
             None => {
                 typed.problems.push(match nearest(name) {
-                    Some(near) => format!("unknown flag --{name}: is --{near} meant?"),
+                    Some(near) => format!("unknown flag --{name}: did you mean --{near}?"),
                     None => format!("unknown flag --{name}: 'quorate --help' lists all flags"),
                 });
                 // What follows was meant as its value.
@@ -264,7 +267,7 @@ pub fn parse(
         let beside: Vec<String> = names.map(|name| format!("--{name}")).collect();
         if !beside.is_empty() {
             typed.warnings.push(format!(
-                "--config-file is all that counts; ignored beside it: {}",
+                "--config-file is set, so these flags are ignored: {}",
                 beside.join(", ")
             ));
         }
@@ -314,36 +317,54 @@ fn add_env(typed: &mut Typed, spelled: &BTreeSet<String>, env: Vec<(OsString, Os
     }
 }
 
+const HELP_HEAD: &str = "\
+Runs one member of a Quorate cluster, a key-value store that is compatible with the etcd v3 API.
+
+Usage: quorate [flags]       Run a member
+       quorate ctl --help    Client for a running cluster, like etcdctl
+       quorate utl --help    Offline tools and backups, like etcdutl
+       quorate --version     Print the version
+       quorate --help        Print this help
+
+Every flag can also be set by an environment variable, such as ETCD_DATA_DIR for --data-dir.
+A DURATION has a unit: 500ms, 10s, 5m or 1h30m. Turn a boolean flag off with --flag=false.
+Flags marked [no effect] are accepted for compatibility with etcd.
+Flags marked [not supported] prevent the start unless they have their default value.
+";
+const HELP_INDENT: &str = "      ";
+const HELP_WIDTH: usize = 100;
+
 pub fn help() -> String {
-    let mut out = String::from(
-        "Usage: quorate [flags]\n       quorate ctl --help    ask a cluster\n       quorate utl --help    work on files\n\nEvery flag may also be set as ETCD_FLAG_NAME.\n",
-    );
+    let mut out = String::from(HELP_HEAD);
     for (heading, flags) in GROUPS {
-        write!(out, "\n{heading}:\n").expect("a String takes all");
+        out += &format!("\n{heading}:\n");
         for flag in *flags {
-            let head = match flag.value {
-                Value::Switch => format!("--{}", flag.name),
-                Value::Named(value) => format!("--{} {value}", flag.name),
-            };
-            let default = match flag.default {
-                "" => String::new(),
-                value => format!(" (default: {value})"),
-            };
-            let part = match flag.part {
-                Part::Acts => "",
-                Part::Idle => " [no effect]",
-                Part::Refused(_) => " [refused]",
-            };
-            writeln!(out, "  {head:<44} {}{default}{part}", flag.help).expect("a String takes all");
+            out += &format!("  --{}", flag.name);
+            if let Value::Named(value) = flag.value {
+                out += &format!(" {value}");
+            }
+            if !flag.default.is_empty() {
+                out += &format!(" (default: {})", flag.default);
+            }
+            if let Some(note) = flag.part.note() {
+                out += &format!(" [{note}]");
+            }
+            out += &format!("\n{}\n", wrapped(flag.help));
         }
     }
-    out.push_str("\nOthers:\n");
-    for (head, help) in
-        [("--version", "Print the version and end"), ("--help", "Print this and end")]
-    {
-        writeln!(out, "  {head:<44} {help}").expect("a String takes all");
-    }
     out
+}
+
+/// Indents a description and breaks it into lines of at most `HELP_WIDTH` columns.
+fn wrapped(text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut().filter(|line| line.len() + word.len() < HELP_WIDTH) {
+            Some(line) => *line += &format!(" {word}"),
+            None => lines.push(format!("{HELP_INDENT}{word}")),
+        }
+    }
+    lines.join("\n")
 }
 
 #[cfg(test)]
@@ -395,7 +416,11 @@ mod tests {
         let typed = run(&args, &[("ETCD_NAME", "c"), ("ETCD_NOPE", "d")]).expect("valid");
         assert_eq!((typed.given("config-file"), typed.given("name")), (Some("a"), None));
         assert_eq!((typed.warnings.len(), typed.problems.len()), (1, 0));
-        assert!(typed.warnings[0].ends_with("ignored beside it: --name"), "{:?}", typed.warnings);
+        assert!(
+            typed.warnings[0].ends_with("these flags are ignored: --name"),
+            "{:?}",
+            typed.warnings
+        );
         let typed = run(&["--name=b"], &[("ETCD_CONFIG_FILE", "e")]).expect("valid");
         assert_eq!((typed.given("config-file"), typed.given("name")), (Some("e"), None));
     }
@@ -431,9 +456,9 @@ mod tests {
         ];
         let all = problems(&wrong, &[]);
         let parts = [
-            "unknown flag --nmae: is --name meant?",
+            "unknown flag --nmae: did you mean --name?",
             "'serve' is not a valid flag",
-            "is --client-cert-auth meant?",
+            "did you mean --client-cert-auth?",
             "unknown flag --zzz: 'quorate --help'",
             "--data-dir needs a value",
             "--discovery=http://x is not supported: list the members in --initial-cluster",
@@ -486,7 +511,11 @@ mod tests {
         for command in ["gateway", "grpc-proxy"] {
             let exit = run(&[command, "start", "--endpoints=x"], &[]).expect_err("not here");
             assert_eq!(exit.code, 1);
-            assert!(exit.err.contains(&format!("there is no {command} here")), "{}", exit.err);
+            assert!(
+                exit.err.contains(&format!("the {command} command is not implemented")),
+                "{}",
+                exit.err
+            );
         }
     }
 

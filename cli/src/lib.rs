@@ -32,6 +32,8 @@ pub mod logging;
 mod manual;
 mod print;
 mod progress;
+#[cfg(feature = "inside")]
+pub mod reference;
 mod rotate;
 mod security;
 pub mod serve;

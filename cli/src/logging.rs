@@ -90,7 +90,10 @@ impl Sink {
             Output::Stderr => Sink::Stderr,
             Output::Stdout => Sink::Stdout,
             Output::Journal => Sink::Journal(journal(Path::new(JOURNAL)).map_err(|error| {
-                format!("--log-outputs=systemd/journal: no journal at {JOURNAL}: {error}")
+                format!(
+                    "--log-outputs=systemd/journal: cannot connect to the journal at {JOURNAL}: \
+                     {error}"
+                )
             })?),
             Output::File(path) => {
                 let wrong = |error| format!("--log-outputs={}: {error}", path.display());

@@ -9,6 +9,7 @@ use std::path::Path;
 
 #[derive(clap::Args)]
 pub struct Completion {
+    /// Shell to generate the script for
     pub shell: Shell,
     /// Accepted for etcdctl 3.4 and 3.5, without effect
     #[arg(long, hide = true)]
@@ -32,9 +33,11 @@ fn server() -> Command {
         let acts = flags.iter().filter(|flag| flag.part == Part::Acts);
         acts.map(|flag| arg(heading, flag))
     });
-    let about = "A replicated key-value store that speaks etcd's API";
-    let more = "Serves until it is told to stop. Every flag may also be set as a variable: ETCD_INITIAL_CLUSTER \
-                for --initial-cluster. `quorate ctl` is quoratectl(1), `quorate utl` is quorateutl(1).";
+    let about = "A replicated key-value store that is compatible with the etcd v3 API";
+    let more = "Runs one member of a Quorate cluster until it receives SIGTERM or SIGINT. Every \
+                flag can also be set by an environment variable, such as ETCD_INITIAL_CLUSTER for \
+                --initial-cluster. For `quorate ctl` see quoratectl(1), and for `quorate utl` see \
+                quorateutl(1).";
     Command::new("quorate").about(about).long_about(more).args(groups)
 }
 

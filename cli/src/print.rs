@@ -15,6 +15,21 @@ pub fn human_bytes(bytes: u64) -> String {
     format!("{value:.digits$} {unit}")
 }
 
+/// A configured size, in the kind of unit that it was most likely typed in: `2.0 GiB`, `500 MB`.
+pub fn human_limit(bytes: u64) -> String {
+    let is_binary = bytes.is_multiple_of(1 << 20)
+        || bytes.is_multiple_of(1 << 10) && !bytes.is_multiple_of(1000);
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| is_binary && bytes >> shift > 0) {
+        Some((shift, unit)) => {
+            let value = bytes as f64 / (1u64 << shift) as f64;
+            let digits = usize::from(value < 9.95);
+            format!("{value:.digits$} {unit}")
+        }
+        None => human_bytes(bytes),
+    }
+}
+
 /// Centred headers over cells that stand to the right.
 pub fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     let escaped = |row: &Vec<String>| row.iter().map(|cell| escape_controls(cell, &[])).collect();
@@ -45,6 +60,21 @@ mod tests {
             [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (20_480, "20 kB"), (999_999, "1.0 MB")]
         {
             assert_eq!(human_bytes(bytes), text);
+        }
+    }
+
+    #[test]
+    fn limits_keep_the_unit_they_were_given_in() {
+        for (bytes, text) in [
+            (2 << 30, "2.0 GiB"),
+            (1536 << 20, "1.5 GiB"),
+            (500 << 20, "500 MiB"),
+            (64 << 10, "64 KiB"),
+            (2_000_000_000, "2.0 GB"),
+            (500_000_000, "500 MB"),
+            (7, "7 B"),
+        ] {
+            assert_eq!(human_limit(bytes), text);
         }
     }
 

@@ -27,14 +27,15 @@ impl Rotation {
         let wrong = |why: String| format!("improperly formatted log rotation config: {why}");
         let value: serde_json::Value =
             serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
-        let settings = value.as_object().ok_or_else(|| wrong("it is no object".to_string()))?;
+        let settings =
+            value.as_object().ok_or_else(|| wrong("expected a JSON object".to_string()))?;
         let mut rotation =
             Rotation { file_bytes_max: 100 * MB, files_max: 0, days_max: 0, compress: false };
         let mut idle = Vec::new();
         for (key, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
             // A negative limit is no limit, as 0 is.
             let number = value.as_u64().or(value.as_i64().map(|_| 0));
-            let number = || number.ok_or_else(|| wrong(format!("{key} is no number")));
+            let number = || number.ok_or_else(|| wrong(format!("{key} must be a number")));
             // Go reads keys in any case.
             match key.to_lowercase().as_str() {
                 "maxsize" if number()? > 0 => {
@@ -48,7 +49,7 @@ impl Rotation {
                 "compress" => {
                     let compress = value.as_bool();
                     rotation.compress =
-                        compress.ok_or_else(|| wrong(format!("{key} is no switch")))?;
+                        compress.ok_or_else(|| wrong(format!("{key} must be true or false")))?;
                 }
                 _ if value.as_bool() == Some(false) => {}
                 _ => idle.push(key.clone()),

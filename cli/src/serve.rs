@@ -58,10 +58,10 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
         .enable_all()
         .on_thread_park(quorate::io::memory::tidy)
         .build()
-        .map_err(|error| format!("no runtime: {error}"))?;
+        .map_err(|error| format!("cannot start the async runtime: {error}"))?;
     let mut io = tokio_backend::io(runtime.handle().clone());
     if config.unsafe_no_fsync {
-        tracing::warn!("--unsafe-no-fsync: a power failure may lose or damage everything");
+        tracing::warn!("--unsafe-no-fsync is set: a power failure can lose or corrupt all data");
         io.disk = Arc::new(UnsyncedDisk);
     }
     if config.memory_lock {
@@ -69,7 +69,10 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
         // Without ONFAULT, the address space that the allocator reserves would all become resident.
         mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
             |error| {
-                format!("--memory-mlock: {error}: raise the limit of locked memory (ulimit -l)")
+                format!(
+                    "--memory-mlock: cannot lock memory: {error}; raise the locked-memory limit \
+                     (ulimit -l)"
+                )
             },
         )?;
     }
@@ -120,16 +123,19 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
             "this member has been removed from the cluster".to_string()
         }
         Ended::IncarnationRefused => {
-            "this member's data directory is not the one the cluster knows under its id: remove the \
-             member, add it again, and start it with an empty data directory and \
-             --initial-cluster-state existing"
+            "this member's data directory is not the one the cluster knows for its member ID (it \
+             was wiped or replaced): remove the member, add it again, and start it with an empty \
+             data directory and --initial-cluster-state existing"
                 .to_string()
         }
-        Ended::OlderCopy { acked, last } => format!(
-            "this member's log ends at {last}, but it had acknowledged {acked}: its data directory \
-             is an older copy; remove the member, add it again, and start it with an empty data \
-             directory and --initial-cluster-state existing"
-        ),
+        Ended::OlderCopy { acked, last } => {
+            format!(
+                "this member's Raft log ends at index {last}, but it had acknowledged index \
+                     {acked}: its data directory is an older copy; remove the member, add it \
+                     again, and start it with an empty data directory and --initial-cluster-state \
+                     existing"
+            )
+        }
         // What the disk has refused, the kernel may pretend to have written.
         Ended::Storage(error) => format!("stopped: {error}"),
     };
@@ -231,7 +237,8 @@ fn stop_signal() -> Result<impl Future<Output = ()>, String> {
 }
 
 fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::Signal, String> {
-    tokio::signal::unix::signal(kind).map_err(|error| format!("no signal handler: {error}"))
+    tokio::signal::unix::signal(kind)
+        .map_err(|error| format!("cannot install a signal handler: {error}"))
 }
 
 /// Waits until the leader has compared what this member holds with what the others do

@@ -33,7 +33,7 @@ impl Value {
         )
     }
     pub fn is_duration(self) -> bool {
-        self == Value::Named("TIME")
+        self == Value::Named("DURATION")
     }
     pub fn is_path(self) -> bool {
         matches!(self, Value::Named("FILE" | "DIR"))
@@ -85,14 +85,25 @@ const fn switch(name: &'static str, default: bool, help: &'static str) -> Flag {
 pub const GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
-    ("Certificates", CERTIFICATES),
+    ("TLS", CERTIFICATES),
     ("Clients", CLIENTS),
-    ("Log, metrics, traces", LOGS),
-    ("Storage and checks", STORAGE),
+    ("Logging, metrics and tracing", LOGS),
+    ("Storage and corruption checks", STORAGE),
     ("Unsafe", UNSAFE),
-    ("Older names of feature gates", GATES),
-    ("Of etcd's v2, which is not here", V2),
+    ("etcd 3.5 flags for feature gates", GATES),
+    ("etcd v2 API (not implemented)", V2),
 ];
+
+impl Part {
+    /// The note after a flag's description in the help and in the reference.
+    pub fn note(self) -> Option<&'static str> {
+        match self {
+            Part::Acts => None,
+            Part::Idle => Some("no effect"),
+            Part::Refused(_) => Some("not supported"),
+        }
+    }
+}
 
 pub fn flags() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|(_, flags)| flags.iter())
@@ -117,215 +128,320 @@ pub const FORGOTTEN: &[&str] = &[
     "vv",
 ];
 
+#[rustfmt::skip]
 const MEMBER: &[Flag] = &[
-    flag("name", "NAME", "default", "Name of this member, as in --initial-cluster"),
-    flag("data-dir", "DIR", "", "Where the data lives (default: ${name}.quorate)"),
-    flag("wal-dir", "DIR", "", "Another place for the log (default: below --data-dir)"),
-    flag("config-file", "FILE", "", "YAML with the flags' names as keys; nothing else counts then"),
-    flag("listen-peer-urls", "URLS", "http://localhost:2380", "Where other members reach it"),
-    flag("listen-client-urls", "URLS", "http://localhost:2379", "Where clients reach it"),
-    flag(
-        "listen-client-http-urls",
-        "URLS",
-        "",
-        "Where HTTP and JSON are served instead of --listen-client-urls",
-    ),
-    flag("heartbeat-interval", "MS", "100", "Milliseconds between a leader's heartbeats"),
-    flag("election-timeout", "MS", "1000", "Milliseconds without a leader before an election"),
-    switch("initial-election-tick-advance", true, "Begin with most of an election timeout over")
-        .idle(),
-    switch("pre-vote", true, "Ask whether an election could be won before beginning one"),
-    flag("raft-read-timeout", "TIME", "5s", "For what other members send").idle(),
-    flag("raft-write-timeout", "TIME", "5s", "For what is sent to other members").idle(),
-    flag("max-learners", "N", "1", "Learners the cluster may have at a time").was_experimental(),
-    switch("strict-reconfig-check", true, "Refuse membership changes that risk the quorum"),
-    flag("feature-gates", "GATES", "", "Name=true,... of etcd's feature gates"),
-    flag("client-threads", "N", "0", "Threads that serve clients; 0 is one per core"),
+    flag("name", "NAME", "default",
+        "Name of this member; must match its entry in --initial-cluster"),
+    flag("data-dir", "DIR", "",
+        "Data directory (default: NAME.quorate, or NAME.etcd if only that one holds a member)"),
+    flag("wal-dir", "DIR", "",
+        "Directory for the write-ahead log (default: member/wal in --data-dir)"),
+    flag("config-file", "FILE", "",
+        "YAML configuration file with flag names as keys; all other flags and variables are then \
+         ignored"),
+    flag("listen-peer-urls", "URLS", "http://localhost:2380",
+        "URLs to listen on for traffic from other members, comma-separated"),
+    flag("listen-client-urls", "URLS", "http://localhost:2379",
+        "URLs to listen on for client traffic, comma-separated"),
+    flag("listen-client-http-urls", "URLS", "",
+        "URLs to listen on for HTTP and JSON requests, comma-separated; if set, \
+         --listen-client-urls serves only gRPC"),
+    flag("heartbeat-interval", "MS", "100",
+        "Interval between the leader's heartbeats, in milliseconds"),
+    flag("election-timeout", "MS", "1000",
+        "Time without a heartbeat before a follower starts an election, in milliseconds; at \
+         least 5 times --heartbeat-interval, at most 50000"),
+    switch("initial-election-tick-advance", true,
+        "Shorten the first election timeout after a start").idle(),
+    switch("pre-vote", true,
+        "Use Raft's pre-vote phase, so that a rejoining member does not disrupt the leader"),
+    flag("raft-read-timeout", "DURATION", "5s", "Read timeout on peer connections").idle(),
+    flag("raft-write-timeout", "DURATION", "5s", "Write timeout on peer connections").idle(),
+    flag("max-learners", "N", "1",
+        "Maximum number of learners (non-voting members) in the cluster").was_experimental(),
+    switch("strict-reconfig-check", true,
+        "Reject membership changes that would cause a loss of quorum"),
+    flag("feature-gates", "GATES", "",
+        "etcd feature gates as NAME=true or NAME=false, comma-separated. LeaseCheckpoint and \
+         InitialCorruptCheck change behavior; CompactHashCheck and LeaseCheckpointPersist are \
+         always on; the others have no effect"),
+    flag("client-threads", "N", "0",
+        "Number of threads that serve client requests; 0 starts one per CPU core"),
 ];
 
+#[rustfmt::skip]
 const CLUSTERING: &[Flag] = &[
-    flag("initial-advertise-peer-urls", "URLS", "http://localhost:2380", "What other members dial"),
-    flag("advertise-client-urls", "URLS", "http://localhost:2379", "What clients are told to dial"),
-    flag("initial-cluster", "MEMBERS", "", "name=URL,... of all first members, this one included"),
-    flag("initial-cluster-token", "TOKEN", "etcd-cluster", "Keeps clusters apart that look alike"),
-    flag("initial-cluster-state", "STATE", "new", "new, or existing when joining a cluster"),
-    flag("discovery", "URL", "", "Discovery by etcd v2's API, which is gone")
+    flag("initial-advertise-peer-urls", "URLS", "http://localhost:2380",
+        "Peer URLs of this member to advertise to the other members, comma-separated"),
+    flag("advertise-client-urls", "URLS", "http://localhost:2379",
+        "Client URLs of this member to advertise in the member list, comma-separated"),
+    flag("initial-cluster", "MEMBERS", "",
+        "All members at bootstrap, including this one, as NAME=PEER_URL, comma-separated \
+         (default: only this member)"),
+    flag("initial-cluster-token", "TOKEN", "etcd-cluster",
+        "Token from which the cluster ID is derived at bootstrap; use a different one for each \
+         cluster"),
+    flag("initial-cluster-state", "STATE", "new",
+        "new to bootstrap a cluster, or existing to join a running one after `member add`"),
+    flag("discovery", "URL", "",
+        "URL of an etcd v2 discovery service")
         .refused("list the members in --initial-cluster instead"),
-    flag("discovery-fallback", "WHAT", "exit", "What to do when discovery fails").idle(),
-    flag("discovery-proxy", "URL", "", "Proxy for discovery").idle(),
-    flag("discovery-srv", "DOMAIN", "", "Find the first members by the domain's SRV records"),
-    flag("discovery-srv-name", "NAME", "", "Suffix of the records' service name"),
-    flag("discovery-endpoints", "URLS", "", "Find the first members through an etcd that runs"),
-    flag("discovery-token", "TOKEN", "", "What the first members have in common there"),
-    flag("discovery-dial-timeout", "TIME", "2s", "For --discovery-endpoints").idle(),
-    flag("discovery-request-timeout", "TIME", "5s", "For an answer of --discovery-endpoints"),
-    flag("discovery-keepalive-time", "TIME", "2s", "For --discovery-endpoints").idle(),
-    flag("discovery-keepalive-timeout", "TIME", "6s", "For --discovery-endpoints").idle(),
-    switch("discovery-insecure-transport", true, "For --discovery-endpoints: http:// says it")
+    flag("discovery-fallback", "MODE", "exit", "Behavior when v2 discovery fails").idle(),
+    flag("discovery-proxy", "URL", "", "HTTP proxy for v2 discovery").idle(),
+    flag("discovery-srv", "DOMAIN", "", "Domain whose DNS SRV records list the initial members"),
+    flag("discovery-srv-name", "NAME", "",
+        "Suffix of the SRV service name, for domains with several clusters"),
+    flag("discovery-endpoints", "URLS", "",
+        "Client URLs of the etcd v3 discovery service used at bootstrap, comma-separated"),
+    flag("discovery-token", "TOKEN", "",
+        "Token that identifies this cluster in the discovery service"),
+    flag("discovery-dial-timeout", "DURATION", "2s",
+        "Timeout for connecting to the discovery service").idle(),
+    flag("discovery-request-timeout", "DURATION", "5s",
+        "Timeout for each request to the discovery service"),
+    flag("discovery-keepalive-time", "DURATION", "2s",
+        "Interval between keepalive pings to the discovery service").idle(),
+    flag("discovery-keepalive-timeout", "DURATION", "6s",
+        "Timeout for keepalive pings to the discovery service").idle(),
+    switch("discovery-insecure-transport", true,
+        "Connect to the discovery service without TLS; Quorate uses the URL's scheme instead")
         .idle(),
-    switch("discovery-insecure-skip-tls-verify", false, "For --discovery-endpoints").idle(),
-    flag("discovery-cert", "FILE", "", "Certificate to show to --discovery-endpoints"),
-    flag("discovery-key", "FILE", "", "Its key"),
-    flag("discovery-cacert", "FILE", "", "Authorities for --discovery-endpoints"),
-    flag("discovery-user", "USER", "", "name:password for --discovery-endpoints"),
-    flag("discovery-password", "PASSWORD", "", "Password of --discovery-user, if not given there"),
+    switch("discovery-insecure-skip-tls-verify", false,
+        "Skip verification of the discovery service's certificate").idle(),
+    flag("discovery-cert", "FILE", "", "Client certificate for the discovery service (PEM)"),
+    flag("discovery-key", "FILE", "", "Private key for --discovery-cert (PEM)"),
+    flag("discovery-cacert", "FILE", "",
+        "CA certificates for verifying the discovery service (PEM)"),
+    flag("discovery-user", "USER", "", "User for the discovery service, as NAME or NAME:PASSWORD"),
+    flag("discovery-password", "PASSWORD", "",
+        "Password for --discovery-user, if that has only a name"),
 ];
 
+#[rustfmt::skip]
 const CERTIFICATES: &[Flag] = &[
-    flag("cert-file", "FILE", "", "Certificate for clients"),
-    flag("key-file", "FILE", "", "Its key"),
-    flag("trusted-ca-file", "FILE", "", "Who signs clients' certificates"),
-    switch("client-cert-auth", false, "Clients must show a certificate"),
-    flag("client-cert-file", "FILE", "", "For a client that is not here").idle(),
-    flag("client-key-file", "FILE", "", "Its key").idle(),
-    flag("client-crl-file", "FILE", "", "Clients' certificates that were revoked"),
-    flag("client-cert-allowed-hostname", "NAMES", "", "One must be in a client's certificate"),
-    switch("auto-tls", false, "Make a certificate for clients"),
-    flag("peer-cert-file", "FILE", "", "Certificate for other members"),
-    flag("peer-key-file", "FILE", "", "Its key"),
-    flag("peer-trusted-ca-file", "FILE", "", "Who signs members' certificates"),
-    switch("peer-client-cert-auth", false, "Members must show a certificate"),
-    flag("peer-client-cert-file", "FILE", "", "Shown to members that are dialled"),
-    flag("peer-client-key-file", "FILE", "", "Its key"),
-    flag("peer-crl-file", "FILE", "", "Members' certificates that were revoked"),
-    flag("peer-cert-allowed-cn", "NAMES", "", "One must be a member's common name"),
-    flag("peer-cert-allowed-hostname", "NAMES", "", "One must be in a member's certificate"),
-    switch("peer-skip-client-san-verification", false, "Do not compare members' addresses")
-        .was_experimental(),
-    switch("peer-auto-tls", false, "Make a certificate for other members"),
-    flag("self-signed-cert-validity", "YEARS", "1", "Of certificates that are made"),
-    flag("cipher-suites", "NAMES", "", "Allowed for TLS 1.2 (default: all that are safe)"),
-    flag("tls-min-version", "VERSION", "TLS1.2", "TLS1.2 or TLS1.3"),
-    flag("tls-max-version", "VERSION", "", "TLS1.2 or TLS1.3 (default: the newest)"),
+    flag("cert-file", "FILE", "", "Server certificate for client connections (PEM)"),
+    flag("key-file", "FILE", "", "Private key for --cert-file (PEM)"),
+    flag("trusted-ca-file", "FILE", "",
+        "CA certificates for verifying client certificates (PEM); if set, clients must present a \
+         certificate"),
+    switch("client-cert-auth", false,
+        "Require clients to present a certificate signed by a CA in --trusted-ca-file; with \
+         authentication enabled, its common name (CN) is the user name"),
+    flag("client-cert-file", "FILE", "",
+        "Client certificate for etcd's connection to itself (PEM)").idle(),
+    flag("client-key-file", "FILE", "", "Private key for --client-cert-file (PEM)").idle(),
+    flag("client-crl-file", "FILE", "",
+        "Certificate revocation list (CRL) for client certificates"),
+    flag("client-cert-allowed-hostname", "NAMES", "",
+        "Accept only client certificates that are valid for one of these host names, \
+         comma-separated"),
+    switch("auto-tls", false, "Generate a self-signed certificate for client connections"),
+    flag("peer-cert-file", "FILE", "", "Certificate for peer connections (PEM)"),
+    flag("peer-key-file", "FILE", "", "Private key for --peer-cert-file (PEM)"),
+    flag("peer-trusted-ca-file", "FILE", "",
+        "CA certificates for verifying peer certificates (PEM); if set, peers must present a \
+         certificate"),
+    switch("peer-client-cert-auth", false,
+        "Require peers to present a certificate signed by a CA in --peer-trusted-ca-file"),
+    flag("peer-client-cert-file", "FILE", "",
+        "Certificate for outgoing peer connections (PEM; default: --peer-cert-file)"),
+    flag("peer-client-key-file", "FILE", "", "Private key for --peer-client-cert-file (PEM)"),
+    flag("peer-crl-file", "FILE", "", "Certificate revocation list (CRL) for peer certificates"),
+    flag("peer-cert-allowed-cn", "NAMES", "",
+        "Accept only peer certificates with one of these common names (CN), comma-separated"),
+    flag("peer-cert-allowed-hostname", "NAMES", "",
+        "Accept only peer certificates that are valid for one of these host names, \
+         comma-separated"),
+    switch("peer-skip-client-san-verification", false,
+        "Do not check a connecting peer's IP address against the subject alternative names in \
+         its certificate").was_experimental(),
+    switch("peer-auto-tls", false, "Generate a self-signed certificate for peer connections"),
+    flag("self-signed-cert-validity", "YEARS", "1",
+        "Validity of the certificates generated by --auto-tls and --peer-auto-tls, in years"),
+    flag("cipher-suites", "NAMES", "",
+        "Allowed TLS 1.2 cipher suites, comma-separated (default: all supported suites)"),
+    flag("tls-min-version", "VERSION", "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3"),
+    flag("tls-max-version", "VERSION", "",
+        "Maximum TLS version: TLS1.2 or TLS1.3 (default: TLS1.3)"),
 ];
 
+#[rustfmt::skip]
 const CLIENTS: &[Flag] = &[
-    flag("max-request-bytes", "BYTES", "1572864", "Bound on one request"),
-    flag("max-txn-ops", "OPS", "128", "Bound on the operations of one txn"),
-    flag("max-concurrent-streams", "N", "4294967295", "Requests of one connection at a time"),
-    flag("grpc-keepalive-min-time", "TIME", "5s", "Least time between two pings of a client")
-        .idle(),
-    flag(
-        "grpc-keepalive-interval",
-        "TIME",
-        "2h",
-        "How often a silent client is pinged; 0 is never",
-    ),
-    flag("grpc-keepalive-timeout", "TIME", "20s", "How long its answer may take"),
-    switch("socket-reuse-port", false, "Several processes may listen at one port"),
-    switch("socket-reuse-address", false, "Listen at a port whose connections still end"),
-    flag("keyspace-domain", "DOMAIN", "", "Host names below it begin with a keyspace's name"),
-    flag("keyspace-lost-after", "TIME", "5m", "When a silent member's copies are made anew"),
-    switch("hold-cluster-version", false, "Finalize an upgrade only by \"ctl upgrade finalize\""),
-    flag(
-        "finalize-upgrade-after",
-        "TIME",
-        "24h",
-        "Delay before an upgrade is finalized automatically",
-    ),
-    flag("listen-keyspace-urls", "NAME=URL,...", "", "Where one keyspace's clients reach it"),
-    switch("enable-grpc-gateway", true, "Serve JSON below /v3/"),
-    switch("enable-console", true, "Serve a page for browsers at /console, which needs the JSON"),
-    flag("cors", "ORIGINS", "*", "Whose pages may ask, in browsers"),
-    flag("host-whitelist", "NAMES", "*", "Host names that plain HTTP requests may use"),
-    flag("watch-progress-notify-interval", "TIME", "10m", "How often idle watchers are told")
+    flag("max-request-bytes", "BYTES", "1572864", "Maximum size of a client request, in bytes"),
+    flag("max-txn-ops", "OPS", "128", "Maximum number of operations in a transaction"),
+    flag("max-concurrent-streams", "N", "4294967295",
+        "Maximum number of concurrent streams on one client connection"),
+    flag("grpc-keepalive-min-time", "DURATION", "5s",
+        "Minimum interval that a client must leave between its pings").idle(),
+    flag("grpc-keepalive-interval", "DURATION", "2h",
+        "Interval between pings on an idle client connection; 0 disables pings"),
+    flag("grpc-keepalive-timeout", "DURATION", "20s",
+        "Time to wait for the reply to a ping before closing the connection; 0 disables pings"),
+    switch("socket-reuse-port", false,
+        "Set SO_REUSEPORT on listeners, so that several processes can bind the same port"),
+    switch("socket-reuse-address", false, "Set SO_REUSEADDR on listeners; Quorate always sets it"),
+    flag("keyspace-domain", "DOMAIN", "",
+        "Domain for selecting a keyspace by host name: clients that connect to NAME.DOMAIN use \
+         keyspace NAME"),
+    flag("keyspace-lost-after", "DURATION", "5m",
+        "How long a member may be unreachable before its keyspace replicas are recreated on \
+         other members; at least 1s"),
+    switch("hold-cluster-version", false,
+        "Do not finalize an upgrade automatically; only `quorate ctl upgrade finalize` does"),
+    flag("finalize-upgrade-after", "DURATION", "24h",
+        "Time from when all members run a new release until the upgrade is finalized \
+         automatically, which prevents a rollback"),
+    flag("listen-keyspace-urls", "NAME=URL,...", "",
+        "Additional client URLs that each serve one keyspace, as KEYSPACE=URL, comma-separated"),
+    switch("enable-grpc-gateway", true, "Serve the JSON API (gRPC gateway) under /v3/"),
+    switch("enable-console", true,
+        "Serve the web console at /console; requires --enable-grpc-gateway"),
+    flag("cors", "ORIGINS", "*", "Origins allowed by CORS, comma-separated; * allows all"),
+    flag("host-whitelist", "NAMES", "*",
+        "Host names accepted in HTTP requests without TLS, comma-separated; * allows all"),
+    flag("watch-progress-notify-interval", "DURATION", "10m",
+        "Interval between progress notifications to idle watchers that requested them")
         .was_experimental(),
-    flag("auth-token", "TYPE", "simple", "simple, or jwt,sign-method=M,pub-key=FILE,priv-key=FILE"),
-    flag("auth-token-ttl", "SECONDS", "300", "How long a simple token lasts after its last use"),
-    flag("bcrypt-cost", "N", "10", "Rounds (2^N) that comparing a password costs, 4 to 31"),
+    flag("auth-token", "TYPE", "simple",
+        "Type of authentication token: simple, or \
+         jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE[,ttl=DURATION]"),
+    flag("auth-token-ttl", "SECONDS", "300",
+        "Time after its last use at which a simple token expires, in seconds"),
+    flag("bcrypt-cost", "N", "10", "bcrypt cost factor for hashing passwords, from 4 to 31"),
 ];
 
+#[rustfmt::skip]
 const LOGS: &[Flag] = &[
-    flag("log-level", "LEVEL", "info", "debug, info, warn, error, panic or fatal"),
-    flag("logger", "LOGGER", "zap", "zap is the one there is"),
-    flag("log-format", "FORMAT", "json", "json or console"),
-    flag("log-outputs", "OUTPUTS", "default", "stderr, stdout, systemd/journal or files"),
-    switch("disable-log-sampling", false, "Write what is said very often as often").idle(),
-    switch("enable-log-rotation", false, "Rotate the one file of --log-outputs"),
-    flag(
-        "log-rotation-config-json",
-        "JSON",
+    flag("log-level", "LEVEL", "info",
+        "Minimum level of log messages: debug, info, warn, error, panic or fatal"),
+    flag("logger", "LOGGER", "zap", "Logger whose output format is used; only zap is supported"),
+    flag("log-format", "FORMAT", "json", "Format of log messages: json or console"),
+    flag("log-outputs", "OUTPUTS", "default",
+        "Log destinations, comma-separated: stderr, stdout, systemd/journal or file paths; \
+         default means stderr"),
+    switch("disable-log-sampling", false, "Disable sampling of repeated log messages").idle(),
+    switch("enable-log-rotation", false,
+        "Rotate the log file; --log-outputs must name exactly one file"),
+    flag("log-rotation-config-json", "JSON",
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
-        "When a file is full (MB), and what is kept (days, files)",
-    ),
-    flag("warning-apply-duration", "TIME", "100ms", "Applying for longer is a warning")
+        "Log rotation settings: maxsize of a file in MB, maxage of old files in days, maxbackups \
+         as a number of files (0 keeps all), and compress; localtime has no effect"),
+    flag("warning-apply-duration", "DURATION", "100ms",
+        "Log a warning when applying a request takes longer than this").was_experimental(),
+    flag("warning-unary-request-duration", "DURATION", "300ms",
+        "Log a warning when a unary request takes longer than this").was_experimental(),
+    flag("metrics", "DETAIL", "basic",
+        "Level of detail of metrics: basic, or extensive to add a latency histogram for each \
+         RPC"),
+    flag("listen-metrics-urls", "URLS", "",
+        "Additional URLs that serve only /metrics, /health, /livez and /readyz, comma-separated"),
+    switch("enable-pprof", false, "Serve Go profiling data").idle(),
+    switch("enable-distributed-tracing", false,
+        "Export request traces with OpenTelemetry (OTLP)").was_experimental(),
+    flag("distributed-tracing-address", "ADDRESS", "localhost:4317",
+        "Address of the OTLP trace collector, as HOST:PORT").was_experimental(),
+    flag("distributed-tracing-service-name", "NAME", "etcd",
+        "Service name reported in traces").was_experimental(),
+    flag("distributed-tracing-instance-id", "ID", "",
+        "Service instance ID reported in traces; use a different one for each member")
         .was_experimental(),
-    flag("warning-unary-request-duration", "TIME", "300ms", "Answering for longer is a warning")
-        .was_experimental(),
-    flag("metrics", "DETAIL", "basic", "basic, or extensive with a histogram for each RPC"),
-    flag("listen-metrics-urls", "URLS", "", "Where else /metrics, /health, /livez and /readyz are"),
-    switch("enable-pprof", false, "Go's profiles, which are not here").idle(),
-    switch("enable-distributed-tracing", false, "Send traces of requests by OTLP")
-        .was_experimental(),
-    flag("distributed-tracing-address", "ADDRESS", "localhost:4317", "Who collects traces")
-        .was_experimental(),
-    flag("distributed-tracing-service-name", "NAME", "etcd", "Service in traces")
-        .was_experimental(),
-    flag("distributed-tracing-instance-id", "ID", "", "This member in traces").was_experimental(),
-    flag("distributed-tracing-sampling-rate", "N", "0", "Traces out of a million requests")
-        .was_experimental(),
+    flag("distributed-tracing-sampling-rate", "N", "0",
+        "Number of requests traced per million, from 0 to 1000000").was_experimental(),
 ];
 
+#[rustfmt::skip]
 const STORAGE: &[Flag] = &[
-    flag("quota-backend-bytes", "BYTES", "0", "Bound on the store; 0 is 2 GiB, below 0 is none"),
-    flag("auto-compaction-mode", "MODE", "periodic", "periodic or revision"),
-    flag(
-        "auto-compaction-retention",
-        "LENGTH",
-        "0",
-        "History that is kept: hours or a time, or a number of revisions; 0 is all",
-    ),
-    flag("snapshot-count", "ENTRIES", "10000", "Applied entries after which the log is trimmed"),
-    flag("snapshot-catchup-entries", "ENTRIES", "5000", "Kept for members that lag")
+    flag("quota-backend-bytes", "BYTES", "0",
+        "Store size in bytes at which the NOSPACE alarm is raised and writes are rejected; 0 \
+         means 2 GiB, and a negative value disables the quota"),
+    flag("auto-compaction-mode", "MODE", "periodic",
+        "How --auto-compaction-retention is interpreted: periodic (a duration) or revision (a \
+         number of revisions)"),
+    flag("auto-compaction-retention", "RETENTION", "0",
+        "History kept by automatic compaction: a duration or a number of hours in periodic mode, \
+         a number of revisions in revision mode; 0 disables automatic compaction"),
+    flag("snapshot-count", "ENTRIES", "10000",
+        "Number of applied Raft entries that triggers a checkpoint of the store, after which the \
+         Raft log can be truncated"),
+    flag("snapshot-catchup-entries", "ENTRIES", "5000",
+        "Number of applied Raft entries kept so that a slow follower can catch up without a \
+         snapshot").was_experimental(),
+    flag("cache-bytes", "BYTES", "268435456",
+        "Size of the store's page cache, in bytes; at least 1048576"),
+    switch("memory-mlock", false,
+        "Lock the process's memory in RAM, so that it is never swapped out").was_experimental(),
+    flag("corrupt-check-time", "DURATION", "0s",
+        "Interval of etcd's periodic corruption check; Quorate compares the members' state \
+         hashes continuously, whatever the value").was_experimental(),
+    flag("compact-hash-check-time", "DURATION", "1m",
+        "Interval of etcd's compaction hash check; Quorate compares the members' state hashes \
+         continuously, whatever the value").was_experimental(),
+    flag("bootstrap-defrag-threshold-megabytes", "MB", "0",
+        "Defragment at startup if that frees at least this many MiB; 0 disables it")
         .was_experimental(),
-    flag("cache-bytes", "BYTES", "268435456", "Memory for pages of the store"),
-    switch("memory-mlock", false, "Keep the member's memory out of swap").was_experimental(),
-    flag("corrupt-check-time", "TIME", "0s", "Members are compared all the time, whatever it says")
-        .was_experimental(),
-    flag("compact-hash-check-time", "TIME", "1m", "The same").was_experimental(),
-    flag("bootstrap-defrag-threshold-megabytes", "MB", "0", "Free space to give back at the start")
-        .was_experimental(),
-    flag("compaction-batch-limit", "N", "1000", "Revisions compacted in one step")
-        .was_experimental()
-        .idle(),
-    flag("compaction-sleep-interval", "TIME", "10ms", "Pause between two such steps")
-        .was_experimental()
-        .idle(),
-    flag("downgrade-check-time", "TIME", "5s", "Between two looks at a downgrade")
-        .was_experimental()
-        .idle(),
-    flag("backend-batch-interval", "TIME", "0s", "Between two commits of bbolt").idle(),
-    flag("backend-batch-limit", "N", "0", "Operations in a commit of bbolt").idle(),
-    flag("backend-bbolt-freelist-type", "TYPE", "map", "Of bbolt").idle(),
-    flag("max-snapshots", "N", "5", "Snapshot files to keep").idle(),
-    flag("max-wals", "N", "5", "Log files to keep").idle(),
-    flag("v2-deprecation", "PHASE", "not-yet", "How far the v2 store is gone").idle(),
+    flag("compaction-batch-limit", "N", "1000",
+        "Maximum number of revisions deleted in one compaction batch").was_experimental().idle(),
+    flag("compaction-sleep-interval", "DURATION", "10ms",
+        "Pause between compaction batches").was_experimental().idle(),
+    flag("downgrade-check-time", "DURATION", "5s",
+        "Interval between checks of the downgrade status").was_experimental().idle(),
+    flag("backend-batch-interval", "DURATION", "0s",
+        "Maximum time before a bbolt transaction is committed").idle(),
+    flag("backend-batch-limit", "N", "0",
+        "Maximum number of operations in a bbolt transaction").idle(),
+    flag("backend-bbolt-freelist-type", "TYPE", "map", "Type of the bbolt freelist").idle(),
+    flag("max-snapshots", "N", "5", "Maximum number of snapshot files to keep").idle(),
+    flag("max-wals", "N", "5", "Maximum number of WAL files to keep").idle(),
+    flag("v2-deprecation", "PHASE", "not-yet", "Deprecation stage of the v2 store").idle(),
 ];
 
+#[rustfmt::skip]
 const UNSAFE: &[Flag] = &[
-    switch("force-new-cluster", false, "Become a cluster of one with the data that is here"),
-    switch("unsafe-no-fsync", false, "Do not wait for the disk: a crash loses data"),
+    switch("force-new-cluster", false,
+        "Remove all other members and start a one-member cluster from this data directory. \
+         Writes that this member did not receive are lost, as are keyspaces without a replica on \
+         it. Ignored while another member responds"),
+    switch("unsafe-no-fsync", false,
+        "Disable fsync; a power failure or kernel crash can then lose or corrupt data"),
 ];
 
+#[rustfmt::skip]
 const GATES: &[Flag] = &[
-    switch("experimental-initial-corrupt-check", false, "InitialCorruptCheck"),
-    switch("experimental-compact-hash-check-enabled", false, "CompactHashCheck"),
-    switch("experimental-enable-lease-checkpoint", false, "LeaseCheckpoint"),
-    switch("experimental-enable-lease-checkpoint-persist", false, "LeaseCheckpointPersist"),
-    switch("experimental-stop-grpc-service-on-defrag", false, "StopGRPCServiceOnDefrag").idle(),
-    switch("experimental-txn-mode-write-with-shared-buffer", true, "TxnModeWriteWithSharedBuffer")
+    switch("experimental-initial-corrupt-check", false,
+        "Compare this member's data with its peers before serving clients (feature gate \
+         InitialCorruptCheck)"),
+    switch("experimental-compact-hash-check-enabled", false,
+        "Compare the members' hashes (feature gate CompactHashCheck); Quorate always does"),
+    switch("experimental-enable-lease-checkpoint", false,
+        "Replicate the remaining TTL of long leases every 5 minutes, so that a leader change \
+         does not reset it (feature gate LeaseCheckpoint)"),
+    switch("experimental-enable-lease-checkpoint-persist", false,
+        "Keep lease checkpoints across restarts (feature gate LeaseCheckpointPersist); Quorate \
+         always does"),
+    switch("experimental-stop-grpc-service-on-defrag", false,
+        "Stop serving clients during defragmentation (feature gate StopGRPCServiceOnDefrag)")
+        .idle(),
+    switch("experimental-txn-mode-write-with-shared-buffer", true,
+        "Use a shared buffer in write transactions (feature gate TxnModeWriteWithSharedBuffer)")
         .idle(),
 ];
 
 /// etcd 3.5 itself calls these deprecated.
+#[rustfmt::skip]
 pub const V2: &[Flag] = &[
-    switch("enable-v2", false, "Serve v2 requests").idle(),
-    flag("experimental-enable-v2v3", "PREFIX", "", "Serve v2 requests from v3 data").idle(),
-    flag("proxy", "MODE", "off", "Be a v2 proxy")
-        .refused("there is no proxy here: point clients at the members"),
-    flag("proxy-failure-wait", "MS", "5000", "Of the proxy").idle(),
-    flag("proxy-refresh-interval", "MS", "30000", "Of the proxy").idle(),
-    flag("proxy-dial-timeout", "MS", "1000", "Of the proxy").idle(),
-    flag("proxy-write-timeout", "MS", "5000", "Of the proxy").idle(),
-    flag("proxy-read-timeout", "MS", "0", "Of the proxy").idle(),
+    switch("enable-v2", false, "Serve the v2 API").idle(),
+    flag("experimental-enable-v2v3", "PREFIX", "",
+        "Key prefix for serving the v2 API from the v3 store").idle(),
+    flag("proxy", "MODE", "off",
+        "Run as a v2 proxy; only off is accepted")
+        .refused("Quorate has no v2 proxy; connect clients directly to the members"),
+    flag("proxy-failure-wait", "MS", "5000",
+        "Time for which the v2 proxy avoids a failed endpoint, in milliseconds").idle(),
+    flag("proxy-refresh-interval", "MS", "30000",
+        "Interval between endpoint refreshes of the v2 proxy, in milliseconds").idle(),
+    flag("proxy-dial-timeout", "MS", "1000",
+        "Dial timeout of the v2 proxy, in milliseconds").idle(),
+    flag("proxy-write-timeout", "MS", "5000",
+        "Write timeout of the v2 proxy, in milliseconds").idle(),
+    flag("proxy-read-timeout", "MS", "0", "Read timeout of the v2 proxy, in milliseconds").idle(),
 ];

@@ -56,7 +56,7 @@ fn files_past_the_limits_are_refused_and_bad_values_are_escaped() {
         (format!("x:\n{}a", "- ".repeat(10_000)), "limit of 100 levels"),
         (aliases, "limit of 50000 keys and values"),
         ("#".repeat(2 << 20), "limit of 1048576 bytes"),
-        ("log-level: \"\\e[2J\\nx\"".to_string(), "--log-level=\\x1b[2J\\nx is unknown"),
+        ("log-level: \"\\e[2J\\nx\"".to_string(), "--log-level=\\x1b[2J\\nx is invalid"),
     ] {
         // Whatever else happens, no member starts.
         std::fs::write(dir.path().join("config"), format!("election-timeout: 0\n{text}"))

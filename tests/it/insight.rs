@@ -16,7 +16,7 @@ fn history_and_du_tell_what_is_there_in_the_form_that_was_asked_for() {
     assert_eq!(values, ["kept", "new"], "{history}");
     let du: serde_json::Value = ok(member, &["du", "-w", "json"]).parse().expect("JSON");
     assert_eq!((&du["bytes"], &du["prefixes"][0]["prefix"]), (&10.into(), &"b".into()));
-    assert_eq!(ctl(member, &["history", "a", "-w", "json"]).code, 4);
+    assert_eq!(ctl(member, &["history", "a", "-w", "protobuf"]).code, 4);
 }
 
 #[test]
@@ -37,10 +37,10 @@ fn top_and_diagnose_write_nothing_and_see_who_is_away_or_cut_off() {
     cluster.members[2].kill();
     let (away, name) = (cluster.members[2].client(), cluster.members[2].name.clone());
     let top = ok(&cluster.members[0], &["top", "--once", "--interval=10ms"]);
-    assert!(top.lines().any(|line| line.contains(&name) && line.contains("away")), "{top}");
+    assert!(top.lines().any(|line| line.contains(&name) && line.contains("unreachable")), "{top}");
     cluster.members[2].set_flag("--listen-peer-urls", &format!("http://127.0.0.1:{}", free_port()));
     cluster.members[2].start();
-    let cut_off = format!("{away} answers, but does not get through to a leader");
+    let cut_off = format!("{away} responds, but cannot reach a leader");
     let says = |_| ctl(&cluster.members[0], &["diagnose"]).stdout.contains(&cut_off);
     assert!((0..100).any(says));
 }

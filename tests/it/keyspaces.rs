@@ -47,7 +47,7 @@ fn a_keyspace_keeps_as_much_history_as_it_is_told() {
     limit("back", "all");
     assert!(!limit("back", "0").contains("history"));
     for unclear in ["72", "0s", "0revisions"] {
-        ctl(member, &["keyspace", "limit", "long", "--history", unclear]).fails("say 1h");
+        ctl(member, &["keyspace", "limit", "long", "--history", unclear]).fails("such as 1h");
     }
     let change = |limits| {
         let body = format!(r#"{{"name":"long","limits":{limits}}}"#);
@@ -297,7 +297,7 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
         put.args(["put", "k", "v"]).envs(env.iter().cloned()).output().expect("it runs").into()
     };
     assert_eq!((put(&env).stdout.as_str(), env.len()), ("OK\n", 3), "{told}");
-    ctl(member, &["keyspace", "create", "owned", "--owner"]).fails("owned is there already");
+    ctl(member, &["keyspace", "create", "owned", "--owner"]).fails("keyspace owned already exists");
     put(&env[..1]).fails("user name is empty");
     ctl(member, &["--keyspace=small", "get", "k0"]).fails("user name is empty");
     ok(member, &["--keyspace=small", "--user=root:pw", "get", "k0"]);
@@ -604,7 +604,7 @@ fn a_restore_that_was_killed_goes_on_with_the_same_file_alone() {
     restore(&[&file, "--rev=5"]).fails("a keyspace of this name exists");
     assert_eq!(restore(&[&file]).code, 0);
     assert!(ok(member, &["--keyspace", name, "get", "k", "--prefix"]) == whole);
-    restore(&[&file]).fails("was made of this before, and is left as it is");
+    restore(&[&file]).fails("was already restored from this source");
     assert_eq!(row(member, name)[1], "serving");
 }
 

@@ -215,6 +215,11 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
         odd.start();
         odd.says(&["initial state mismatch", "restore every member from the same file"]);
         first.says(&["initial state mismatch"]);
+        for member in [&*first, &*odd] {
+            let diagnosis = ctl(member, &["diagnose", "--command-timeout=2s"]).stdout;
+            assert!(diagnosis.contains("* initial state mismatch: "), "{diagnosis}");
+            assert!(!diagnosis.contains("majority.md"), "{diagnosis}");
+        }
         let read = ctl(odd, &["get", "k", "--consistency=s", "--command-timeout=1s"]);
         assert_ne!(read.code, 0, "{read:?}");
         odd.kill();
@@ -224,6 +229,7 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
     restore(&ours, odd, &right, &[]);
     serves(odd, "right");
     assert_eq!(ok(odd, &["alarm", "list"]), "");
+    assert!(!ctl(odd, &["diagnose"]).stdout.contains("mismatch"));
 }
 
 #[test]

@@ -134,7 +134,7 @@ grep -q 'base.gz bytes=' requests
 
 echo "a silent download fails"
 fault silent
-refused "no answer in 1s" quorate utl backup verify "$place" --store-timeout 1s
+refused "no response within 1s" quorate utl backup verify "$place" --store-timeout 1s
 
 echo "refused deletes are a warning"
 fault no-deletes
@@ -165,6 +165,6 @@ eventually grep 'partNumber=2' requests
 [ "$(unfinished_uploads)" = 1 ]
 kill "$follower"
 if wait "$follower"; then exit 1; fi
-grep -q "is not backed up to its end" backup.log
+grep -q "is not backed up to its latest revision" backup.log
 [ "$(unfinished_uploads)" = 0 ]
 echo "ok"

@@ -28,7 +28,7 @@ impl Address {
         if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
             let path = path.strip_prefix("//").unwrap_or(path);
             if path.is_empty() {
-                return wrong("names no socket file");
+                return wrong("has no socket path");
             }
             let authority = if path.parse::<Authority>().is_ok() { path } else { "localhost" };
             return Ok(Address {

@@ -12,63 +12,68 @@ use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 
 #[derive(Clone, Copy, Subcommand)]
 pub enum Auth {
-    /// From now on users must sign in
+    /// Enable authentication; the user root must exist
     Enable,
-    /// From now on everybody may do everything
+    /// Disable authentication, which gives every client full access
     Disable,
-    /// Whether users must sign in
+    /// Show whether authentication is enabled
     Status,
 }
 
 #[derive(Subcommand)]
 pub enum User {
-    /// Make a user
+    /// Create a user
     Add {
-        /// A name, or name:password
+        /// User name, or NAME:PASSWORD
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Ask for the password at the terminal; false reads it from standard input
+        /// Prompt for the password; set to false to read it from standard input
         #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
         #[arg(require_equals = true, default_missing_value = "true")]
         interactive: bool,
-        /// The password
+        /// Password of the new user, instead of prompting for it
         #[arg(long, default_value = "", hide_default_value = true)]
         new_user_password: String,
-        /// Signs in by certificate only
+        /// Create a user without a password, who authenticates with a client certificate
         #[arg(long)]
         no_password: bool,
     },
     /// Delete a user
     Delete {
+        /// User name
         #[arg(value_name = "NAME")]
         args: Vec<String>,
     },
     /// Print a user's roles
     Get {
+        /// User name
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// And what they permit
+        /// Also print the permissions of each role
         #[arg(long)]
         detail: bool,
     },
-    /// Print all users
+    /// List all users
     List,
     /// Change a user's password
     Passwd {
+        /// User name
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Ask for the password at the terminal; false reads it from standard input
+        /// Prompt for the password; set to false to read it from standard input
         #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
         #[arg(require_equals = true, default_missing_value = "true")]
         interactive: bool,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     GrantRole {
+        /// User name and role name
         #[arg(value_name = "USER ROLE")]
         args: Vec<String>,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole {
+        /// User name and role name
         #[arg(value_name = "USER ROLE")]
         args: Vec<String>,
     },
@@ -76,42 +81,47 @@ pub enum User {
 
 #[derive(Subcommand)]
 pub enum Role {
-    /// Make a role
+    /// Create a role
     Add {
+        /// Role name
         #[arg(value_name = "NAME")]
         args: Vec<String>,
     },
     /// Delete a role
     Delete {
+        /// Role name
         #[arg(value_name = "NAME")]
         args: Vec<String>,
     },
-    /// Print what a role permits
+    /// Print a role's permissions
     Get {
+        /// Role name
         #[arg(value_name = "NAME")]
         args: Vec<String>,
     },
-    /// Print all roles
+    /// List all roles
     List,
-    /// Let a role read, write or readwrite a key, or the keys in [KEY, END)
+    /// Grant a role access to a key, or to the keys in the range [KEY, END)
     GrantPermission {
+        /// Role name, type of access (read, write or readwrite), key, and optional range end
         #[arg(value_name = "ROLE TYPE KEY [END]")]
         args: Vec<Typing>,
-        /// All keys that begin with KEY
+        /// Apply to all keys with the prefix KEY
         #[arg(long)]
         prefix: bool,
-        /// All keys from KEY on
+        /// Apply to all keys greater than or equal to KEY, in byte order
         #[arg(long)]
         from_key: bool,
     },
-    /// Take back what was granted for a key, or for the keys in [KEY, END)
+    /// Revoke a role's access to a key, or to the keys in the range [KEY, END)
     RevokePermission {
+        /// Role name, key, and optional range end
         #[arg(value_name = "ROLE KEY [END]")]
         args: Vec<Typing>,
-        /// All keys that begin with KEY
+        /// Apply to all keys with the prefix KEY
         #[arg(long)]
         prefix: bool,
-        /// All keys from KEY on
+        /// Apply to all keys greater than or equal to KEY, in byte order
         #[arg(long)]
         from_key: bool,
     },

@@ -15,25 +15,27 @@ use tokio::task::JoinSet;
 
 #[derive(Subcommand)]
 pub enum Check {
-    /// Whether the cluster takes so many writes a second, each in time
+    /// Write for 60 seconds and check throughput and latency. The loads s, m, l and xl are 150,
+    /// 1000, 8000 and 15000 writes per second
     Perf(Load<'p'>),
-    /// How much memory a member needs for so many keys
+    /// Write many keys and report the member's memory use. The loads s, m, l and xl are 10000,
+    /// 100000, 1000000 and 3000000 keys
     Datascale(Load<'d'>),
 }
 
 /// `WHAT` keeps the keys of the two apart.
 #[derive(Args)]
 pub struct Load<const WHAT: char> {
-    /// s, m, l or xl
+    /// Size of the workload: s, m, l or xl
     #[arg(long, default_value = "s")]
     load: String,
-    /// What the keys begin with; there must be none
+    /// Prefix of the test keys; no existing key may have it
     #[arg(long, default_value = if WHAT == 'p' { "/etcdctl-check-perf/" } else { "/etcdctl-check-datascale/" })]
     prefix: String,
-    /// Compact afterwards
+    /// Compact the key history after the test
     #[arg(long)]
     auto_compact: bool,
-    /// Defragment afterwards
+    /// Defragment the endpoints after the test
     #[arg(long)]
     auto_defrag: bool,
 }

@@ -47,70 +47,73 @@ pub const RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// Members to ask, separated by commas
+    /// Client endpoints to connect to, as HOST:PORT or URLs, comma-separated
     #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     #[arg(env = "ETCDCTL_ENDPOINTS", value_parser = endpoint)]
     pub endpoints: Vec<String>,
-    /// Ask DNS for the members of this domain
+    /// Domain whose DNS SRV records list the endpoints; overrides --endpoints
     #[arg(short = 'd', long, global = true, env = "ETCDCTL_DISCOVERY_SRV")]
+    #[arg(value_name = "DOMAIN")]
     pub discovery_srv: Option<String>,
-    /// The cluster's name in DNS, if it has one
+    /// Suffix of the SRV service name, for domains with several clusters
     #[arg(long, global = true, env = "ETCDCTL_DISCOVERY_SRV_NAME")]
+    #[arg(value_name = "NAME")]
     pub discovery_srv_name: Option<String>,
-    /// Also take members that DNS has without certificates
+    /// Accept endpoints without TLS from SRV records
     #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
     #[arg(require_equals = true, default_missing_value = "true")]
     #[arg(env = "ETCDCTL_INSECURE_DISCOVERY", hide = true)]
     pub insecure_discovery: bool,
-    /// Until one member is given up
+    /// Timeout for connecting to an endpoint, such as 2s or 500ms
     #[arg(long, global = true, default_value = "2s", value_parser = time)]
-    #[arg(env = "ETCDCTL_DIAL_TIMEOUT")]
+    #[arg(env = "ETCDCTL_DIAL_TIMEOUT", value_name = "DURATION")]
     pub dial_timeout: Duration,
-    /// Until a command is given up, as 5s or 1m; a number alone is seconds
+    /// Timeout for short-running commands, such as 5s or 1m; a bare number means seconds
     #[arg(long, global = true, default_value = "5s", value_parser = time)]
-    #[arg(env = "ETCDCTL_COMMAND_TIMEOUT")]
+    #[arg(env = "ETCDCTL_COMMAND_TIMEOUT", value_name = "DURATION")]
     pub command_timeout: Duration,
-    /// Time between pings on a silent connection, at least 10s; 0 is no pings
+    /// Interval between pings on an idle connection; less than 10s is raised to 10s, and 0 disables
+    /// pings
     #[arg(long, global = true, default_value = "2s", value_parser = time, hide = true)]
-    #[arg(env = "ETCDCTL_KEEPALIVE_TIME")]
+    #[arg(env = "ETCDCTL_KEEPALIVE_TIME", value_name = "DURATION")]
     pub keepalive_time: Duration,
-    /// Until a connection that does not answer is given up
+    /// Time to wait for the reply to a ping before closing the connection
     #[arg(long, global = true, default_value = "6s", value_parser = time, hide = true)]
-    #[arg(env = "ETCDCTL_KEEPALIVE_TIMEOUT")]
+    #[arg(env = "ETCDCTL_KEEPALIVE_TIMEOUT", value_name = "DURATION")]
     pub keepalive_timeout: Duration,
-    /// Taken from etcdctl and without effect: requests and answers may be of any size
+    /// Accepted for etcdctl compatibility; the client does not limit the size of requests
     #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_REQUEST_BYTES")]
     pub max_request_bytes: Option<i64>,
-    /// The same
+    /// Accepted for etcdctl compatibility; the client does not limit the size of responses
     #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_RECV_BYTES")]
     pub max_recv_bytes: Option<i64>,
-    /// false: with certificates, even if none is named
+    /// Set to false to use TLS even if no certificate flag is given
     #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
     #[arg(require_equals = true, default_missing_value = "true")]
     #[arg(env = "ETCDCTL_INSECURE_TRANSPORT", hide = true)]
     pub insecure_transport: bool,
-    /// Take any certificate: whoever is on the way can read and change everything
+    /// Do not verify the server's certificate (insecure: allows man-in-the-middle attacks)
     #[arg(long, global = true, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY")]
     pub insecure_skip_tls_verify: bool,
-    /// Authorities that a member's certificate may be of
-    #[arg(long, global = true, env = "ETCDCTL_CACERT")]
+    /// CA certificates for verifying the server (PEM)
+    #[arg(long, global = true, env = "ETCDCTL_CACERT", value_name = "FILE")]
     pub cacert: Option<PathBuf>,
-    /// The certificate to show
+    /// Client certificate (PEM)
     #[arg(long = "cert", global = true, env = "ETCDCTL_CERT", requires = "key_file")]
     pub cert_file: Option<PathBuf>,
-    /// That certificate's private key
+    /// Private key for --cert (PEM)
     #[arg(long = "key", global = true, env = "ETCDCTL_KEY", requires = "cert_file")]
     pub key_file: Option<PathBuf>,
-    /// Name and password, as name:password; asked for when it is a name alone
+    /// User to authenticate as: NAME:PASSWORD, or NAME to be prompted for the password
     #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
     pub user: Option<Secret>,
-    /// The password, where --user is a name alone
+    /// Password for --user, which is then read as a name only
     #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     pub password: Option<Secret>,
-    /// A token that somebody else has signed, in place of a user
+    /// JWT to authenticate with instead of --user
     #[arg(long, global = true, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
     pub auth_jwt_token: Option<Secret>,
-    /// The keyspace to ask; without it the one that the endpoint's name stands for, or the default one
+    /// Keyspace to use (default: the one that the endpoint selects, otherwise the default keyspace)
     #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
     pub keyspace: Option<String>,
 }
@@ -167,11 +170,11 @@ pub fn time(text: &str) -> Result<Duration, String> {
     // More could not be added to the clock.
     let seconds = text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
     let time = seconds.or_else(|| nanos_or_zero(text).map(Duration::from_nanos));
-    time.ok_or_else(|| "say 5s, 1m or 500ms".to_string())
+    time.ok_or_else(|| "expected a duration such as 5s, 1m or 500ms".to_string())
 }
 pub fn timeout(text: &str) -> Result<Duration, String> {
     time(text).and_then(|time| match time.is_zero() {
-        true => Err("nothing is done in no time".to_string()),
+        true => Err("the duration must be greater than 0".to_string()),
         false => Ok(time),
     })
 }
@@ -367,8 +370,8 @@ impl Connection {
         let asked = client.list(KeyspaceListRequest { name: name.clone() });
         match tokio::time::timeout(self.wait_limit(), asked).await {
             Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(format!(
-                "--keyspace={name}: the server has no keyspaces, as it is not Quorate; leave out the \
-                 flag and QUORATE_KEYSPACE to use its only one"
+                "--keyspace={name}: the server has no keyspaces because it is not Quorate; remove \
+                 the flag and unset QUORATE_KEYSPACE"
             )
             .into()),
             // The connection failed, so the server is still unknown.

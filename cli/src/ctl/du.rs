@@ -14,16 +14,16 @@ const SHOWN_BYTES: usize = 80;
 
 #[derive(Args)]
 pub struct Du {
-    /// Only keys that begin with this
+    /// Count only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: Typing,
-    /// What divides keys into parts
+    /// Character that separates the segments of a key
     #[arg(long, default_value = "/")]
     delimiter: char,
-    /// So many parts after PREFIX are told apart
+    /// Number of key segments after PREFIX to group by
     #[arg(long, default_value_t = 2)]
     depth: usize,
-    /// So many lines
+    /// Maximum number of prefixes to show, largest first
     #[arg(long, default_value_t = 30)]
     top: usize,
 }
@@ -37,9 +37,6 @@ struct Used {
 impl Du {
     pub async fn run(&self, ctl: &Ctl) -> Done {
         let is_json = matches!(ctl.format, Format::Json);
-        if !is_json {
-            ctl.format.check_text()?;
-        }
         let mut by_name: BTreeMap<Vec<u8>, Used> = BTreeMap::new();
         let mut pages = Pages::new(ctl, "du", self.prefix.clone()).await?;
         while let Some(page) = pages.next().await? {
@@ -74,7 +71,7 @@ impl Du {
             );
             return Ok(());
         }
-        all.push((format!("all at revision {}", pages.revision), total));
+        all.push((format!("total at revision {}", pages.revision), total));
         let row = |(name, used): &(String, Used)| {
             let share = used.bytes * 100 / total.bytes.max(1);
             let keys = used.keys.to_string();
@@ -83,7 +80,7 @@ impl Du {
         let rows: Vec<Vec<String>> = all.iter().map(row).collect();
         say!("{}", table(&["PREFIX", "KEYS", "SIZE", "SHARE"], &rows).trim_end());
         if others > 0 {
-            say!("{others} more prefixes: --top says how many are shown");
+            say!("{others} more prefixes are not shown; raise --top to see them");
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 #[derive(Args)]
 pub struct Endpoint {
-    /// All members, wherever they are, instead of those of --endpoints
+    /// Use the endpoints of all members in the member list instead of --endpoints
     #[arg(long, global = true)]
     cluster: bool,
     #[command(subcommand)]
@@ -22,13 +22,13 @@ pub struct Endpoint {
 
 #[derive(Clone, Copy, Subcommand)]
 enum What {
-    /// Whether each member can commit
+    /// Check that each endpoint can serve a linearizable read and has no active alarm
     Health,
-    /// How far each member is, and how large
+    /// Print each endpoint's version, store size, leadership, and Raft term and index
     Status,
-    /// A hash over each member's history
+    /// Print a hash of each endpoint's key history, for comparing members
     Hashkv {
-        /// The newest revision that counts; 0 is the newest that there is
+        /// Hash the history up to this revision; 0 means the latest
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },

@@ -1,8 +1,10 @@
 //! `history`: everything that has happened to a key and is not forgotten yet.
 
+use super::page::{Answer as _, Format, json_text, list, object};
 use super::watch::{Watches, kind};
 use super::{Ctl, Done, Failure, Typing};
 use crate::go_text;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::mvccpb::KeyValue;
@@ -17,9 +19,10 @@ const SHOWN_BYTES: usize = 60;
 
 #[derive(Args)]
 pub struct History {
+    /// Key whose changes are shown
     #[arg(value_name = "KEY")]
     key: Typing,
-    /// Values in full
+    /// Print whole values instead of their first 60 bytes; -w json always does
     #[arg(long)]
     full: bool,
 }
@@ -30,6 +33,17 @@ impl History {
             return Err(Failure::usage("history needs a key"));
         }
         let (mut watches, mut is_known) = (Watches::new(ctl), false);
+        let is_json = ctl.format == Format::Json;
+        // JSON is printed as one object at the end.
+        let (mut events, mut compact_revision) = (Vec::new(), 0);
+        let mut report = |kind: &str, kv: &KeyValue| match kind {
+            _ if is_json => {
+                events.push(object(&[("type", json_text(kind)), ("kv", kv.json())]));
+                Ok(())
+            }
+            "DELETE" => super::say_line(format_args!("{:>12}  deleted", kv.mod_revision)),
+            _ => self.say(kv),
+        };
         let from = |start_revision| pb::WatchCreateRequest {
             key: self.key.0.clone().into(),
             start_revision,
@@ -50,7 +64,10 @@ impl History {
             };
             is_known |= told.compact_revision > 0 || !told.events.is_empty();
             if told.compact_revision > 0 {
-                say!("revisions before {} are compacted", told.compact_revision);
+                compact_revision = told.compact_revision;
+                if !is_json {
+                    say!("revisions before {compact_revision} are compacted");
+                }
                 let (key, revision) = (self.key.0.clone().into(), told.compact_revision);
                 let then = pb::RangeRequest { key, revision, ..Default::default() };
                 let then =
@@ -59,23 +76,30 @@ impl History {
                 then.kvs
                     .iter()
                     .filter(|kv| kv.mod_revision < revision)
-                    .try_for_each(|kv| self.say(kv))?;
+                    .try_for_each(|kv| report("PUT", kv))?;
                 watches.add(from(told.compact_revision));
             } else if told.canceled {
                 return Err(Failure::new(1, told.cancel_reason));
             } else if told.events.is_empty() {
-                return is_known
-                    .then_some(())
-                    .ok_or(Failure::new(1, "there has never been such a key"));
+                break;
             }
             for event in &told.events {
-                let kv = event.kv.clone().unwrap_or_default();
-                match kind(event) {
-                    "DELETE" => say!("{:>12}  deleted", kv.mod_revision),
-                    _ => self.say(&kv)?,
-                }
+                report(kind(event), &event.kv.clone().unwrap_or_default())?;
             }
         }
+        if !is_known {
+            return Err(format!("key {} has never existed", go_text::quote(&self.key.0)).into());
+        }
+        if is_json {
+            let key = json_text(&BASE64_STANDARD.encode(&self.key.0));
+            let fields = [
+                ("key", key),
+                ("compact_revision", compact_revision.to_string()),
+                ("events", list(events)),
+            ];
+            say!("{}", object(&fields));
+        }
+        Ok(())
     }
 
     fn say(&self, kv: &KeyValue) -> Done {

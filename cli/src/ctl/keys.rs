@@ -19,52 +19,53 @@ const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 pub struct Get {
-    /// A key, and the end of a range if there is one
+    /// Key, and optional range end (exclusive)
     #[arg(value_name = "KEY [END]")]
     args: Vec<Typing>,
-    /// l: as new as the cluster is; s: as new as the member that answers
+    /// l for a linearizable read, or s for a serializable read, which may be stale
     #[arg(long, default_value = "l")]
     consistency: String,
-    /// ASCEND or DESCEND
+    /// Sort order: ASCEND or DESCEND (default: ASCEND)
     #[arg(long, default_value = "", hide_default_value = true)]
     order: String,
-    /// CREATE, KEY, MODIFY, VALUE or VERSION
+    /// Field to sort by: CREATE, KEY, MODIFY, VALUE or VERSION (default: KEY)
     #[arg(long, default_value = "", hide_default_value = true)]
     sort_by: String,
-    /// At most so many keys
+    /// Maximum number of keys to return (default: no limit)
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     limit: i64,
-    /// All keys that begin with KEY
+    /// Select all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// All keys from KEY on
+    /// Select all keys greater than or equal to KEY, in byte order
     #[arg(long)]
     from_key: bool,
-    /// As it was at this revision
+    /// Read at this revision (default: the latest)
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     rev: i64,
-    /// Without the values
+    /// Print only the keys
     #[arg(long)]
     keys_only: bool,
-    /// How many there are (with -w fields)
+    /// Print only the number of keys; requires -w fields
     #[arg(long)]
     count_only: bool,
-    /// Without the keys
+    /// Print only the values
     #[arg(long)]
     print_value_only: bool,
-    /// Only the values, in a form that people read; objects of Kubernetes' too
-    #[arg(long = "as", value_name = "FORM", conflicts_with_all = ["keys_only", "count_only"])]
+    /// Decode the values, including Kubernetes objects stored as protobuf, and print them in this
+    /// format
+    #[arg(long = "as", value_name = "FORMAT", conflicts_with_all = ["keys_only", "count_only"])]
     form: Option<Form>,
-    /// Only what was created at this revision or later
+    /// Return only keys created at or after this revision
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     min_create_rev: i64,
-    /// Only what was created at this revision or earlier
+    /// Return only keys created at or before this revision
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     max_create_rev: i64,
-    /// Only what was changed at this revision or later
+    /// Return only keys last modified at or after this revision
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     min_mod_rev: i64,
-    /// Only what was changed at this revision or earlier
+    /// Return only keys last modified at or before this revision
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     max_mod_rev: i64,
     /// Receive the keys in chunks, with the RangeStream RPC
@@ -74,47 +75,48 @@ pub struct Get {
 
 #[derive(Args)]
 pub struct Put {
-    /// A key and its value, which is read from standard input when it is left out
+    /// Key and value; if the value is omitted, it is read from standard input
     #[arg(value_name = "KEY [VALUE]")]
     args: Vec<Typing>,
-    /// The lease that it ends with, in hexadecimal
+    /// ID of the lease to attach the key to, in hexadecimal
     #[arg(long, default_value = "0", hide_default_value = true)]
     lease: String,
-    /// Print the pair that was there before
+    /// Print the previous key-value pair
     #[arg(long)]
     prev_kv: bool,
-    /// Leave the value as it is
+    /// Keep the key's current value
     #[arg(long)]
     ignore_value: bool,
-    /// Leave the lease as it is
+    /// Keep the key's current lease
     #[arg(long)]
     ignore_lease: bool,
 }
 
 #[derive(Args)]
 pub struct Del {
-    /// A key, and the end of a range if there is one
+    /// Key, and optional range end (exclusive)
     #[arg(value_name = "KEY [END]")]
     args: Vec<Typing>,
-    /// All keys that begin with KEY
+    /// Select all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// All keys from KEY on
+    /// Select all keys greater than or equal to KEY, in byte order
     #[arg(long)]
     from_key: bool,
-    /// Yes, the whole range from KEY to END: do not wait for second thoughts
+    /// Delete the range [KEY, END) without the warning and the 2-second delay
     #[arg(long)]
     range: bool,
-    /// Print the pairs that were there before
+    /// Print the deleted key-value pairs
     #[arg(long)]
     prev_kv: bool,
 }
 
 #[derive(Args)]
 pub struct Compaction {
+    /// Oldest revision that remains readable
     #[arg(value_name = "REVISION")]
     args: Vec<String>,
-    /// Wait until it is done
+    /// Wait until the old revisions have been removed from the store
     #[arg(long)]
     physical: bool,
 }

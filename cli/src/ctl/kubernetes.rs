@@ -17,7 +17,7 @@ use yaml_rust2::{Yaml, YamlEmitter};
 pub enum Form {
     Json,
     Yaml,
-    /// YAML that `kubectl apply` takes: without what the cluster has added
+    /// YAML for `kubectl apply`, without the fields that the API server adds
     Kubernetes,
 }
 
@@ -66,7 +66,7 @@ impl Form {
         let mut value = read(&kv.value, kv.mod_revision)?;
         if self == Form::Kubernetes {
             let object = value.as_object_mut().filter(|object| object.contains_key("kind"));
-            let object = object.ok_or("no object")?;
+            let object = object.ok_or("the value is not an object")?;
             object.remove("status");
             if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
                 metadata.retain(|name, _| !ADDED.contains(&name.as_str()));
@@ -102,16 +102,16 @@ fn is_rounded(value: &Value) -> bool {
 /// What a value says. An object has its revision in it, as an API server shows it.
 fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
     if value.starts_with(ENCRYPTED) {
-        return Err("it is encrypted: its API server can read it, and nobody else");
+        return Err(
+            "the value is encrypted at rest; only its Kubernetes API server can decrypt it",
+        );
     }
     let mut value = match value.strip_prefix(PROTOBUF) {
-        Some(kept) => {
-            object(kept).ok_or("an object of a kind, or with a field, that is not known")?
-        }
+        Some(kept) => object(kept).ok_or("the Kubernetes object has an unknown kind or field")?,
         None => match (serde_json::from_slice(value), std::str::from_utf8(value)) {
             (Ok(value), _) => value,
             (_, Ok(text)) => Value::from(text),
-            _ => return Err("neither text nor an object of Kubernetes'"),
+            _ => return Err("the value is neither text nor a Kubernetes object"),
         },
     };
     if value.get("apiVersion").is_some()

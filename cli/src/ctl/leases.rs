@@ -12,31 +12,35 @@ use tokio_stream::StreamExt as _;
 
 #[derive(Subcommand)]
 pub enum Lease {
-    /// Make a lease that ends after so many seconds
+    /// Create a lease
     Grant {
+        /// Time to live, in seconds
         #[arg(value_name = "TTL")]
         args: Vec<String>,
     },
-    /// End a lease, and delete its keys
+    /// Revoke a lease and delete the keys attached to it
     Revoke {
+        /// Lease ID, in hexadecimal
         #[arg(value_name = "LEASE")]
         args: Vec<String>,
     },
-    /// How long a lease has left
+    /// Print a lease's remaining time to live
     Timetolive {
+        /// Lease ID, in hexadecimal
         #[arg(value_name = "LEASE")]
         args: Vec<String>,
-        /// Print its keys as well
+        /// Also print the keys attached to the lease
         #[arg(long)]
         keys: bool,
     },
-    /// All leases that there are
+    /// List all active leases
     List,
     /// Renew a lease until interrupted
     KeepAlive {
+        /// Lease ID, in hexadecimal
         #[arg(value_name = "LEASE")]
         args: Vec<String>,
-        /// Once
+        /// Renew the lease once and exit
         #[arg(long)]
         once: bool,
     },

@@ -23,20 +23,20 @@ const ELECTION_TTL: i64 = 60;
 
 #[derive(Args)]
 pub struct Lock {
-    /// The lock's name, and a command to run while it is held
+    /// Lock name, and an optional command to run while the lock is held
     #[arg(value_name = "NAME [COMMAND]")]
     args: Vec<String>,
-    /// Seconds after which others may have the lock when this one has vanished
+    /// TTL of the lock's lease, in seconds; the lock is released this long after its holder dies
     #[arg(long, default_value_t = 10)]
     ttl: i64,
 }
 
 #[derive(Args)]
 pub struct Elect {
-    /// The election's name, and what to say as its leader
+    /// Election name, and the value to publish when elected
     #[arg(value_name = "NAME [PROPOSAL]")]
     args: Vec<String>,
-    /// Only print who leads
+    /// Observe the election and print each leader, without campaigning
     #[arg(short, long)]
     listen: bool,
 }
@@ -176,7 +176,7 @@ async fn run(mut command: Command) -> Result<ExitStatus, Failure> {
     let mut child = command.spawn().map_err(|error| Failure::new(1, error.to_string()))?;
     let (tell, ended) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || tell.send(child.wait()));
-    let ended = ended.await.map_err(|_| Failure::new(1, "the command was lost"))?;
+    let ended = ended.await.map_err(|_| Failure::new(1, "cannot get the command's exit status"))?;
     ended.map_err(|error| Failure::new(1, error.to_string()))
 }
 

@@ -14,15 +14,15 @@ use std::time::Instant;
 
 #[derive(Clone, Copy, Subcommand)]
 pub enum Alarm {
-    /// Print the alarms
+    /// List the active alarms
     List,
-    /// Take all alarms back
+    /// Clear all alarms
     Disarm,
 }
 
 #[derive(Args)]
 pub struct Defrag {
-    /// All members, wherever they are, instead of those of --endpoints
+    /// Use the endpoints of all members in the member list instead of --endpoints
     #[arg(long)]
     cluster: bool,
     /// Defragment the data directory of a stopped member instead, as `quorate utl defrag` does
@@ -32,17 +32,19 @@ pub struct Defrag {
 
 #[derive(Subcommand)]
 pub enum Downgrade {
-    /// Whether the cluster can go back to a version
+    /// Check whether the cluster can be downgraded to an etcd version
     Validate {
+        /// Target etcd version, such as 3.5
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
     },
-    /// Let members of an older version join
+    /// Start a downgrade job to an etcd version; Quorate only records it
     Enable {
+        /// Target etcd version, such as 3.5
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
     },
-    /// Stay at this version after all
+    /// Cancel the downgrade job
     Cancel,
 }
 

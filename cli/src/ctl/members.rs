@@ -10,38 +10,42 @@ use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 #[derive(Subcommand)]
 pub enum Member {
-    /// Print the members
+    /// List the members
     List {
-        /// l: as the cluster has it; s: as the member that answers has it
+        /// l for a linearizable read, or s for a serializable read, which works without a quorum
         #[arg(long, default_value = "l")]
         consistency: String,
     },
-    /// Tell the cluster of a new member, and print what that is to be started with
+    /// Add a member, and print the settings to start it with
     Add {
+        /// Name of the new member
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Where the others will reach it, separated by commas
+        /// Peer URLs of the member, comma-separated
         #[arg(long, default_value = "", hide_default_value = true)]
         peer_urls: String,
-        /// Without a vote, until it is promoted
+        /// Add the member as a learner, which does not vote until it is promoted
         #[arg(long)]
         learner: bool,
     },
-    /// Take a member out of the cluster, for ever
+    /// Remove a member permanently; its ID cannot be used again
     Remove {
+        /// Member ID, in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
-    /// Tell the cluster where a member is reached from now on
+    /// Change a member's peer URLs
     Update {
+        /// Member ID, in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
-        /// Where the others will reach it, separated by commas
+        /// Peer URLs of the member, comma-separated
         #[arg(long, default_value = "", hide_default_value = true)]
         peer_urls: String,
     },
-    /// Give a learner its vote
+    /// Promote a learner to a voting member
     Promote {
+        /// Member ID, in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
@@ -49,7 +53,7 @@ pub enum Member {
 
 #[derive(Args)]
 pub struct MoveLeader {
-    /// The member that shall lead
+    /// Member ID of the new leader, in hexadecimal
     #[arg(value_name = "ID")]
     args: Vec<String>,
 }

@@ -23,38 +23,41 @@ const TELL_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub struct MakeMirror {
-    /// A member of the other cluster
+    /// Endpoint of the destination cluster
     #[arg(value_name = "DESTINATION")]
     args: Vec<String>,
-    /// Only keys that begin with this
+    /// Mirror only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Copy no keys, only the changes from this revision on
+    /// Skip the initial copy, and mirror the changes from this revision on
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     rev: i64,
-    /// Requests of one txn at most
+    /// Maximum number of operations in one transaction at the destination
     #[arg(long, default_value_t = 128)]
     max_txn_ops: usize,
-    /// What the keys begin with over there, in place of --prefix
+    /// Prefix that replaces --prefix at the destination
     #[arg(long, default_value = "", hide_default_value = true)]
     dest_prefix: String,
-    /// Over there the keys have no prefix
+    /// Strip --prefix from the keys at the destination
     #[arg(long)]
     no_dest_prefix: bool,
+    /// Client certificate for the destination (PEM)
     #[arg(long, requires = "dest_key")]
     dest_cert: Option<PathBuf>,
+    /// Private key for --dest-cert (PEM)
     #[arg(long, requires = "dest_cert")]
     dest_key: Option<PathBuf>,
-    /// Authorities that the other cluster's certificates may be of
+    /// CA certificates for verifying the destination (PEM)
     #[arg(long)]
     dest_cacert: Option<PathBuf>,
-    /// false: with certificates, even if none is named
+    /// Set to false to use TLS for the destination even if no certificate flag is given
     #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
     #[arg(require_equals = true, default_missing_value = "true")]
     dest_insecure_transport: bool,
-    /// Name and password, as name:password
+    /// User at the destination: NAME:PASSWORD, or NAME to be prompted for the password
     #[arg(long)]
     dest_user: Option<Secret>,
+    /// Password for --dest-user, which is then read as a name only
     #[arg(long)]
     dest_password: Option<Secret>,
 }

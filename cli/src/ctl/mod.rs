@@ -67,10 +67,12 @@ Examples:
   quoratectl --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert me.crt --key me.key member list
   quoratectl snapshot save backup.db
 
-Every global option can also be given as a variable: ETCDCTL_ENDPOINTS, ETCDCTL_USER, ...; --keyspace as QUORATE_KEYSPACE.";
+Every global option can also be set by an environment variable, such as ETCDCTL_ENDPOINTS for
+--endpoints. The variable for --keyspace is QUORATE_KEYSPACE.";
 
 #[derive(Parser)]
-#[command(name = "quoratectl", about = "Asks a quorate or etcd cluster", after_help = EXAMPLES)]
+#[command(name = "quoratectl", after_help = EXAMPLES)]
+#[command(about = "Command-line client for a running Quorate or etcd cluster")]
 #[command(infer_subcommands = true)]
 struct Typed {
     #[command(flatten)]
@@ -82,15 +84,16 @@ struct Typed {
 /// What every command is given.
 #[derive(Args)]
 struct Ctl {
-    #[command(flatten, next_help_heading = "Options of every command")]
+    #[command(flatten, next_help_heading = "Global options")]
     connection: Connection,
-    /// How to print: simple, fields, json, protobuf or table
+    /// Output format: simple, fields, json, protobuf or table
     #[arg(short, long, global = true, default_value = "simple", env = "ETCDCTL_WRITE_OUT")]
+    #[arg(value_name = "FORMAT")]
     write_out: String,
-    /// Print keys, values and ids in hexadecimal
+    /// Print keys, values and IDs in hexadecimal
     #[arg(long, global = true, env = "ETCDCTL_HEX")]
     hex: bool,
-    /// Print the options in force
+    /// Print the effective global options to standard error
     #[arg(long, global = true, env = "ETCDCTL_DEBUG")]
     debug: bool,
     #[arg(skip)]
@@ -99,76 +102,77 @@ struct Ctl {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Print a key, or the keys in [KEY, END)
+    /// Get a key, or the keys in the range [KEY, END)
     Get(keys::Get),
-    /// Write a value
+    /// Set the value of a key
     Put(keys::Put),
-    /// Delete a key, or the keys in [KEY, END), and print how many there were
+    /// Delete a key, or the keys in the range [KEY, END), and print the number deleted
     Del(keys::Del),
-    /// Read conditions and requests from standard input, and do them all at once
+    /// Read a transaction from standard input and execute it atomically
+    #[command(long_about = txn::HELP)]
     Txn(txn::Txn),
-    /// Forget all revisions before one
+    /// Compact the key history: discard old versions of keys before a revision
     Compaction(keys::Compaction),
-    /// Print what happens to a key, or to the keys in [KEY, END)
+    /// Watch a key, or the keys in the range [KEY, END), and print each change
     Watch(watch::Watch),
-    /// Keys that end by themselves
+    /// Grant, renew, inspect and revoke leases
     #[command(subcommand)]
     Lease(leases::Lease),
-    /// Who is in the cluster
+    /// List, add, promote, update and remove cluster members
     #[command(subcommand)]
     Member(members::Member),
-    /// Let another member lead
+    /// Transfer leadership to another member
     MoveLeader(members::MoveLeader),
-    /// Ask members about themselves
+    /// Show the health, status or hash of each endpoint
     Endpoint(endpoints::Endpoint),
-    /// What is wrong with the cluster, by its own account
+    /// List and clear alarms (NOSPACE, CORRUPT)
     #[command(subcommand)]
     Alarm(maintenance::Alarm),
-    /// Give free space in members' files back
+    /// Defragment the store of each endpoint, returning free space to the file system
     Defrag(maintenance::Defrag),
-    /// Go back to an older version
+    /// Manage etcd's downgrade job; on Quorate it changes no member (see `upgrade`)
     #[command(subcommand)]
     Downgrade(maintenance::Downgrade),
-    /// Backups
+    /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Whether users have to sign in
+    /// Enable, disable or show the status of authentication
     #[command(subcommand)]
     Auth(auth::Auth),
-    /// Who may sign in
+    /// Manage users
     #[command(subcommand)]
     User(auth::User),
-    /// What users may do
+    /// Manage roles and their permissions
     #[command(subcommand)]
     Role(auth::Role),
-    /// Hold a lock until interrupted, or while a command runs
+    /// Acquire a named lock, and hold it until interrupted or while a command runs
     Lock(locks::Lock),
-    /// Take part in an election, or look on
+    /// Campaign in a leader election, or observe it
     Elect(locks::Elect),
-    /// Further keyspaces: each is a cluster of its own for its clients, on the same members
+    /// Manage named keyspaces: isolated key-value stores that share the cluster's members
     #[command(subcommand)]
     Keyspace(keyspaces::Keyspace),
-    /// Copy all keys to another cluster, and go on with every change
+    /// Copy keys to another cluster, then keep mirroring their changes
     MakeMirror(mirror::MakeMirror),
-    /// Whether the cluster is fast and large enough
+    /// Run load tests against the cluster
     #[command(subcommand)]
     Check(check::Check),
-    /// The members side by side, as they are now
+    /// Show each member's role, load, latency and size, refreshed periodically
     Top(top::Top),
-    /// What is wrong with the cluster, and what helps
+    /// Check the cluster for problems and suggest a fix for each; exits with 1 if it finds any
     Diagnose(diagnose::Diagnose),
     /// Show or finalize an upgrade to a newer Quorate release
     #[command(subcommand)]
     Upgrade(upgrade::Upgrade),
-    /// What takes the space, by the beginning of keys
+    /// Show the number and size of current keys and values, grouped by key prefix
     Du(du::Du),
-    /// Everything that has happened to a key
+    /// Show every change to a key that has not been compacted
     History(history::History),
     /// Print the version
     Version,
-    /// Print a script that completes commands in a shell
+    /// Print a shell completion script
     Completion(manual::Completion),
-    /// Print the options of every command
+    /// Print the global options
     #[command(hide = true)]
     Options,
 }
@@ -278,7 +282,10 @@ fn unknown_variables(set: impl Iterator<Item = String>) -> Vec<String> {
     let unknown = set.filter(|name| name.starts_with("ETCDCTL_") && !known.contains(&&name[..]));
     let warning = |name: String| {
         let ours = name.replace("ETCDCTL_KEYSPACE", "QUORATE_KEYSPACE");
-        format!("Warning: {name} is not read{}", meant(&ours, known.iter().copied()))
+        format!(
+            "Warning: ignoring unknown environment variable {name}{}",
+            meant(&ours, known.iter().copied())
+        )
     };
     unknown.map(warning).collect()
 }
@@ -383,7 +390,11 @@ impl Typed {
         if ctl.debug {
             eprintln!("{:?} --write-out={} --hex={}", ctl.connection, ctl.write_out, ctl.hex);
         }
-        if matches!(self.command, Command::Top(_) | Command::Diagnose(_) | Command::History(_)) {
+        let is_report = matches!(
+            self.command,
+            Command::Top(_) | Command::Diagnose(_) | Command::History(_) | Command::Du(_)
+        );
+        if is_report && ctl.format != Format::Json {
             ctl.format.check_text()?;
         }
         match self.command {
@@ -444,7 +455,7 @@ fn finish(exit: Exit) -> Done {
 /// Runs a command to its end. Each is a future of its own: one for all of them takes long to compile.
 fn wait_for(command: Pin<Box<dyn Future<Output = Done> + '_>>) -> Done {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("cannot start: {error}"))?.block_on(command)
+    runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?.block_on(command)
 }
 
 impl Ctl {
@@ -567,7 +578,8 @@ mod tests {
     #[test]
     fn a_mistyped_variable_is_named() {
         let set = ["ETCDCTL_API", "ETCDCTL_ENDPOINT", "ETCDCTL_CACERT", "HOME"].map(String::from);
-        let warning = "Warning: ETCDCTL_ENDPOINT is not read: did you mean ETCDCTL_ENDPOINTS?";
+        let warning = "Warning: ignoring unknown environment variable ETCDCTL_ENDPOINT: did you \
+                       mean ETCDCTL_ENDPOINTS?";
         assert_eq!(unknown_variables(set.into_iter()), [warning]);
     }
 

@@ -201,6 +201,13 @@ impl Page {
             self.line(format_args!("{row}"));
         }
     }
+    /// A table with headers on a terminal, and comma-separated rows for scripts.
+    pub fn rows_or_table(&mut self, table: &Table<'_>) {
+        match terminal::is_output() {
+            true => self.out.extend(print::table(table.0, &table.1).bytes()),
+            false => self.rows(table),
+        }
+    }
     /// All of a pair. `before` is put in front of each name.
     pub fn pair_fields(&mut self, before: &str, kv: &KeyValue) {
         self.quoted(&format!("{before}Key"), &kv.key);

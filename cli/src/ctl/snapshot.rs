@@ -19,8 +19,9 @@ use std::sync::Arc;
 
 #[derive(Subcommand)]
 pub enum Snapshot {
-    /// Write a snapshot of all keyspaces to a file; with --keyspace, of that one
+    /// Save a snapshot of all keyspaces to a file, or of one keyspace with --keyspace
     Save {
+        /// File to write
         #[arg(value_name = "FILE")]
         args: Vec<PathBuf>,
     },
@@ -98,8 +99,9 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "{left_out} keyspaces live on other members, and this member's release does not include \
-             them. Ask an upgraded member, or save them with `keyspace export`"
+            "{left_out} keyspaces are hosted on other members, and this member's release \
+                 omits those from snapshots. Use an upgraded member, or save them with `keyspace \
+                 export`"
         )
     }))
 }
@@ -152,7 +154,8 @@ async fn download(
         at += length;
     }
     if last.as_deref() != Some(sum.finish().as_ref()) {
-        return Err("what arrived is not what was sent: try again".to_string());
+        return Err("the snapshot failed its checksum after the download: run the command again"
+            .to_string());
     }
     out.sync_data().map_err(|error| error.to_string())?;
     Ok(Downloaded { version, left_out: left_out.unwrap_or(0) })

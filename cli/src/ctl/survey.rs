@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 /// In front of why a member that is there was not asked.
-pub const SIGNING_IN: &str = "signing in: ";
+pub const SIGNING_IN: &str = "cannot authenticate: ";
 /// For each answer, unless `--dial-timeout` is longer.
 const PATIENCE: Duration = Duration::from_secs(2);
 

@@ -1,22 +1,38 @@
-//! `top`: the members side by side, as they are now.
+//! `top`: each member's role, load, latency and size, as a table or as JSON.
 
 use super::connect::timeout;
+use super::page::Format;
 use super::survey::{Survey, Told};
 use super::{Ctl, Done, Failure, interrupted};
-use crate::print::{human_bytes, table};
+use crate::print::{human_bytes, human_limit, table};
+use crate::terminal;
 use clap::Args;
 use quorate::api::proto::etcdserverpb::Member;
 use quorate::io::biased_select;
+use serde_json::json;
 use std::collections::BTreeSet;
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::time::Duration;
+
+const COLUMNS: [&str; 10] = [
+    "ENDPOINT",
+    "NAME",
+    "ROLE",
+    "RAFT LAG",
+    "PUTS/S",
+    "RPCS/S",
+    "READ",
+    "FSYNC P99",
+    "STORE",
+    "MEMORY",
+];
 
 #[derive(Args)]
 pub struct Top {
-    /// Between two looks
-    #[arg(long, default_value = "2s", value_parser = timeout)]
+    /// Time between refreshes, over which rates are measured; -w json prints one line per refresh
+    #[arg(long, default_value = "2s", value_name = "DURATION", value_parser = timeout)]
     interval: Duration,
-    /// Look once and end
+    /// Measure for one interval, print the result and exit
     #[arg(long)]
     once: bool,
 }
@@ -31,11 +47,17 @@ impl Top {
                 () = tokio::time::sleep(self.interval) => {},
             }
             let now = ctl.survey().await;
-            if std::io::stdout().is_terminal() && !self.once {
-                // To the upper left, and nothing below.
-                write!(std::io::stdout(), "\x1b[H\x1b[J")?;
+            let rows = now.endpoints.iter().map(|told| Row::new(told, &before, &now));
+            if ctl.format == Format::Json {
+                say!("{}", json!({ "members": rows.map(|row| row.json()).collect::<Vec<_>>() }));
+            } else {
+                if terminal::is_output() && !self.once {
+                    // To the upper left, and nothing below.
+                    write!(std::io::stdout(), "\x1b[H\x1b[J")?;
+                }
+                let cells: Vec<_> = rows.map(|row| row.cells()).collect();
+                say!("{}", table(&COLUMNS, &cells).trim_end());
             }
-            say!("{}", show(&before, &now).trim_end());
             if self.once {
                 let answers = now.endpoints.iter().any(|told| told.status.is_ok());
                 return answers.then_some(()).ok_or(Failure::silent(1));
@@ -45,67 +67,109 @@ impl Top {
     }
 }
 
-fn show(before: &Survey, now: &Survey) -> String {
-    let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
-    let newest =
-        now.endpoints.iter().filter_map(|told| Some(told.status.as_ref().ok()?.raft_index));
-    let newest = newest.max().unwrap_or(0);
-    let row = |told: &Told| {
-        let id = told.id();
-        let is_it = |one: &&Member| one.id == id || one.client_ur_ls.contains(&told.endpoint);
-        let name = now.members.iter().find(is_it).map(|member| member.name.escape_debug());
-        let name = name.map_or(String::new(), |name| name.to_string());
-        let status = match &told.status {
-            Ok(status) => status,
-            Err(why) => {
-                let mut row = vec![told.endpoint.clone(), name, format!("away: {why}")];
-                row.resize(NAMES.len(), String::new());
-                return row;
-            }
-        };
-        let past = before.endpoints.iter().find(|past| past.endpoint == told.endpoint);
-        let unknown = || "-".to_string();
-        let has_metrics = |told: &&Told| !told.metrics.is_empty();
-        let rate = |metric: &str| {
-            let both = Some(told).filter(has_metrics).zip(past.filter(has_metrics));
-            let grown = both.map(|(now, past)| (now.sum(metric) - past.sum(metric)).max(0.0));
-            grown.map_or_else(unknown, |grown| format!("{:.0}", grown / seconds))
-        };
-        let took = |metric: &str| {
-            told.p99(metric, past).map_or_else(unknown, |p99| format!("{:.0} ms", p99 * 1e3))
-        };
-        let role = match (status.leader == id, status.is_learner) {
-            _ if status.leader == 0 => "no leader",
-            (true, _) => "leader",
-            (false, true) => "learner",
-            (false, false) => "follower",
-        };
-        let alarms: BTreeSet<String> =
-            told.alarms().map(|(_, alarm)| format!(" {alarm}")).collect();
-        let memory = |told: &Told| human_bytes(told.sum("process_resident_memory_bytes") as u64);
-        vec![
-            told.endpoint.clone(),
-            name,
-            role.to_string(),
-            (newest - status.raft_applied_index.min(newest)).to_string(),
-            rate("etcd_mvcc_put_total"),
-            rate("grpc_server_handled_total"),
-            told.read.map_or_else(unknown, |read| format!("{:.1} ms", read.as_secs_f64() * 1e3)),
-            took("etcd_disk_wal_fsync_duration_seconds"),
-            format!(
-                "{} of {}{}",
-                human_bytes(status.db_size_in_use.unsigned_abs()),
-                human_bytes(status.db_size_quota.unsigned_abs()),
-                String::from_iter(alarms)
-            ),
-            Some(told).filter(has_metrics).map_or_else(unknown, memory),
-        ]
-    };
-    let rows: Vec<Vec<String>> = now.endpoints.iter().map(row).collect();
-    table(&NAMES, &rows)
+/// One endpoint: its figures, or why it gave none.
+struct Row<'a> {
+    endpoint: &'a str,
+    name: &'a str,
+    figures: Result<Figures<'a>, &'a str>,
 }
 
-const NAMES: [&str; 10] = [
-    "ENDPOINT", "NAME", "ROLE", "BEHIND", "PUTS/S", "CALLS/S", "READ", "SYNC P99", "STORE",
-    "MEMORY",
-];
+/// `None` is a figure that could not be measured.
+struct Figures<'a> {
+    role: &'static str,
+    /// Committed Raft entries that the member has not applied.
+    lag: u64,
+    puts_per_second: Option<f64>,
+    rpcs_per_second: Option<f64>,
+    read_seconds: Option<f64>,
+    fsync_p99_seconds: Option<f64>,
+    used_bytes: u64,
+    quota_bytes: u64,
+    alarms: BTreeSet<&'a str>,
+    memory_bytes: Option<u64>,
+}
+
+impl<'a> Row<'a> {
+    fn new(told: &'a Told, before: &Survey, now: &'a Survey) -> Row<'a> {
+        let id = told.id();
+        let is_it = |one: &&Member| one.id == id || one.client_ur_ls.contains(&told.endpoint);
+        let name = now.members.iter().find(is_it).map_or("", |member| &member.name);
+        let statuses = now.endpoints.iter().filter_map(|told| told.status.as_ref().ok());
+        let newest = statuses.map(|status| status.raft_index).max().unwrap_or(0);
+        let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
+        let past = before.endpoints.iter().find(|past| past.endpoint == told.endpoint);
+        let sum = |told: &Told, metric: &str| (!told.metrics.is_empty()).then(|| told.sum(metric));
+        let rate =
+            |metric: &str| Some((sum(told, metric)? - sum(past?, metric)?).max(0.0) / seconds);
+        let figures = told.status.as_ref().map_err(String::as_str).map(|status| Figures {
+            role: match (status.leader == id, status.is_learner) {
+                _ if status.leader == 0 => "no leader",
+                (true, _) => "leader",
+                (false, true) => "learner",
+                (false, false) => "follower",
+            },
+            lag: newest.saturating_sub(status.raft_applied_index),
+            puts_per_second: rate("etcd_mvcc_put_total"),
+            rpcs_per_second: rate("grpc_server_handled_total"),
+            read_seconds: told.read.map(|read| read.as_secs_f64()),
+            fsync_p99_seconds: told.p99("etcd_disk_wal_fsync_duration_seconds", past),
+            used_bytes: status.db_size_in_use.unsigned_abs(),
+            quota_bytes: status.db_size_quota.unsigned_abs(),
+            alarms: told.alarms().map(|(_, alarm)| alarm).collect(),
+            memory_bytes: sum(told, "process_resident_memory_bytes").map(|bytes| bytes as u64),
+        });
+        Row { endpoint: &told.endpoint, name, figures }
+    }
+
+    fn json(&self) -> serde_json::Value {
+        let Row { endpoint, name, figures } = self;
+        match figures {
+            Err(error) => {
+                json!({ "endpoint": endpoint, "name": name, "role": "unreachable", "error": error })
+            }
+            Ok(it) => json!({
+                "endpoint": endpoint,
+                "name": name,
+                "role": it.role,
+                "raft_lag": it.lag,
+                "puts_per_second": it.puts_per_second,
+                "rpcs_per_second": it.rpcs_per_second,
+                "read_seconds": it.read_seconds,
+                "fsync_p99_seconds": it.fsync_p99_seconds,
+                "used_bytes": it.used_bytes,
+                "quota_bytes": it.quota_bytes,
+                "alarms": it.alarms,
+                "memory_bytes": it.memory_bytes,
+            }),
+        }
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let mut cells = vec![self.endpoint.to_string(), self.name.escape_debug().to_string()];
+        let it = match &self.figures {
+            Ok(figures) => figures,
+            Err(why) => {
+                cells.push(format!("unreachable: {why}"));
+                cells.resize(COLUMNS.len(), String::new());
+                return cells;
+            }
+        };
+        let quota = match it.quota_bytes {
+            0 => String::new(),
+            bytes => format!(" of {}", human_limit(bytes)),
+        };
+        let alarms: String = it.alarms.iter().map(|alarm| format!(" {alarm}")).collect();
+        let figures = [
+            Some(it.role.to_string()),
+            Some(it.lag.to_string()),
+            it.puts_per_second.map(|rate| format!("{rate:.0}")),
+            it.rpcs_per_second.map(|rate| format!("{rate:.0}")),
+            it.read_seconds.map(|seconds| format!("{:.1} ms", seconds * 1e3)),
+            it.fsync_p99_seconds.map(|seconds| format!("{:.0} ms", seconds * 1e3)),
+            Some(format!("{}{quota}{alarms}", human_bytes(it.used_bytes))),
+            it.memory_bytes.map(human_bytes),
+        ];
+        cells.extend(figures.map(|figure| figure.unwrap_or_else(|| "n/a".to_string())));
+        cells
+    }
+}

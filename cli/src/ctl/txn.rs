@@ -11,17 +11,22 @@ use quorate::api::proto::etcdserverpb::request_op::Request;
 use quorate::api::proto::etcdserverpb::response_op::Response;
 use std::io::BufRead;
 
+pub const HELP: &str = "\
+Read a transaction from standard input and execute it atomically.
+
+The input has three parts, each ended by an empty line: the comparisons, the requests to run if all
+comparisons hold, and the requests to run otherwise. A comparison tests version, create, mod, value
+or lease with =, !=, < or >. A request is get, put or del, as on the command line:
+
+    mod(\"key1\") > \"0\"
+
+    put key1 \"it existed\"
+
+    put key1 \"it did not exist\"";
+
 #[derive(Args)]
-#[command(after_help = "\
-Three parts, each ended by an empty line:
-  mod(\"key1\") > \"0\"             version, create, mod, value or lease; =, !=, < or >
-
-  put key1 \"it was there\"       get, put and del as on the command line
-
-  put key1 \"it was not there\"
-")]
 pub struct Txn {
-    /// Say what is to be typed next
+    /// Prompt for each part of the transaction
     #[arg(short, long)]
     interactive: bool,
     #[arg(hide = true)]

@@ -13,7 +13,7 @@ use quorate::api::proto::quorate::{
 use std::collections::BTreeSet;
 use tonic::{Code, Status};
 
-const COLUMNS: [&str; 6] = ["id", "name", "release", "supports", "requires", "notes"];
+const COLUMNS: [&str; 6] = ["ID", "NAME", "RELEASE", "SUPPORTS", "REQUIRES", "NOTES"];
 
 #[derive(Subcommand)]
 pub enum Upgrade {
@@ -35,7 +35,10 @@ impl Upgrade {
             page.line(format_args!("{}", summary(&status)));
             page.line(format_args!("{}", crate::print::table(&COLUMNS, &rows).trim_end()));
         };
-        let table = (&COLUMNS[..], rows.clone());
+        // A table has no summary line, so each row carries the cluster version.
+        let columns = [&COLUMNS[..], &["CLUSTER VERSION"]].concat();
+        let with_version = |row: &Vec<String>| [&row[..], &[cluster_version(&status)]].concat();
+        let table = (&columns[..], rows.iter().map(with_version).collect());
         ctl.print(&Forms { table: Some(&table), ..Forms::of(&status, &simple) })
     }
 
@@ -120,11 +123,30 @@ fn names(
     (!names.is_empty()).then(|| names.join(", "))
 }
 
+fn is_finalized(status: &UpgradeStatusResponse) -> bool {
+    status.members.iter().all(|member| member.supported_version <= status.cluster_version)
+}
+
+fn cluster_version(status: &UpgradeStatusResponse) -> String {
+    let state = if is_finalized(status) { "finalized" } else { "not finalized" };
+    format!("{} ({state})", status.cluster_version)
+}
+
+/// A delay in its two largest units.
+fn delay(seconds: u64) -> String {
+    let minutes = seconds.div_ceil(60);
+    match seconds {
+        ..60 => format!("{}s", seconds.max(1)),
+        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
+        _ => format!("{}h {}m", minutes / 60, minutes % 60),
+    }
+}
+
 /// The cluster version, and what keeps it from rising.
 pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let (version, target) = (status.cluster_version, status.supported_version);
-    if status.members.iter().all(|member| member.supported_version <= version) {
-        return format!("Cluster version {version} (finalized).");
+    if is_finalized(status) {
+        return format!("Cluster version {}.", cluster_version(status));
     }
     let rollback = match names(status, |it| it.required_version > version) {
         None => "Any member can be rolled back.".to_string(),
@@ -137,12 +159,11 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     } else if let Some(names) = names(status, is_behind) {
         format!("Version {target} is held back by {names}.")
     } else if let Some(seconds) = status.finalizes_in_seconds {
-        let (hours, minutes) = (seconds.div_ceil(60) / 60, seconds.div_ceil(60) % 60);
-        format!("Version {target} will be set in {hours}h {minutes}m, or now by {finalize}.")
+        format!("Version {target} will be set in {}, or now by {finalize}.", delay(seconds))
     } else {
         format!("Version {target} will be set only by {finalize}.")
     };
-    format!("Cluster version {version} (not finalized). {rollback} {next}")
+    format!("Cluster version {}. {rollback} {next}", cluster_version(status))
 }
 
 /// Each release with the members that run it, for `diagnose`.
@@ -190,8 +211,10 @@ mod tests {
         let mut upgraded = status(1, [2, 2]);
         assert!(has_mixed_releases(&mixed) && !has_mixed_releases(&upgraded));
         assert!(summary(&upgraded).contains("will be set only by"));
-        upgraded.finalizes_in_seconds = Some(86_399);
-        assert!(summary(&upgraded).contains("will be set in 24h 0m"));
+        for (seconds, text) in [(86_399, "24h 0m"), (330, "5m 30s"), (45, "45s"), (0, "1s")] {
+            upgraded.finalizes_in_seconds = Some(seconds);
+            assert!(summary(&upgraded).contains(&format!("will be set in {text},")), "{text}");
+        }
         upgraded.members[0].required_version = 2;
         assert!(summary(&upgraded).contains("can no longer be rolled back: a."));
     }

@@ -19,25 +19,27 @@ pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compac
 
 #[derive(Args)]
 pub struct Watch {
-    /// A key, and the end of a range if there is one (or ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END)
+    /// Key, and optional range end (exclusive); also read from ETCDCTL_WATCH_KEY and
+    /// ETCDCTL_WATCH_RANGE_END
     #[arg(value_name = "KEY [END]")]
     args: Vec<Typing>,
-    /// Run this for every event, which it finds in ETCD_WATCH_KEY, _VALUE, _EVENT_TYPE and _REVISION
+    /// Command to run for each event, with ETCD_WATCH_KEY, ETCD_WATCH_VALUE, ETCD_WATCH_EVENT_TYPE
+    /// and ETCD_WATCH_REVISION set
     #[arg(last = true, value_name = "COMMAND")]
     exec: Vec<String>,
-    /// Read `watch ...` and `progress` from standard input, a line for each
+    /// Read `watch ...` and `progress` commands from standard input, one per line
     #[arg(short, long)]
     pub interactive: bool,
-    /// All keys that begin with KEY
+    /// Watch all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// The first revision to see, which may be past
+    /// Revision to start from, which may be in the past (default: the next revision)
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     rev: i64,
-    /// Also print what was there before
+    /// Also print the previous key-value pair of each event
     #[arg(long)]
     prev_kv: bool,
-    /// Be told from time to time how far one is
+    /// Request periodic progress notifications with the current revision
     #[arg(long)]
     progress_notify: bool,
 }

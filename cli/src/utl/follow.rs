@@ -21,18 +21,21 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Subcommand)]
 pub enum Backup {
-    /// Write snapshots of all keyspaces of a running cluster, and then their changes as they happen
+    /// Back up a running cluster continuously: snapshot all keyspaces, then record every change
     Run(Box<Follow>),
-    /// Print the histories, revisions, times and keyspaces that can be restored
+    /// List the revisions, times and keyspaces that can be restored, for each history (a cluster's
+    /// unbroken sequence of revisions)
     List {
-        /// A directory, or a URL as s3://bucket/path
+        /// Backup location: a directory, or an s3://, gs:// or az:// URL
+        #[arg(value_name = "LOCATION")]
         place: String,
         #[command(flatten)]
         flags: PlaceFlags,
     },
-    /// Restore into scratch space, and check everything else that is retained
+    /// Run a trial restore in a scratch directory, and check all other retained objects
     Verify {
-        /// A directory, or a URL as s3://bucket/path
+        /// Backup location: a directory, or an s3://, gs:// or az:// URL
+        #[arg(value_name = "LOCATION")]
         place: String,
         #[command(flatten)]
         state: StateFlags,
@@ -44,23 +47,26 @@ pub enum Backup {
 
 #[derive(Args)]
 pub struct Follow {
-    /// A directory, or a URL as s3://bucket/path (gs, az)
+    /// Backup location: a directory, or an s3://, gs:// or az:// URL
+    #[arg(value_name = "LOCATION")]
     place: String,
     #[command(flatten)]
     connection: Connection,
-    /// How long a change may wait to be written, and so may be lost: seconds, or a duration as 500ms
-    #[arg(long, default_value = "5", value_parser = duration::<1>)]
+    /// How long changes are buffered before they are written; they are lost if the cluster is lost
+    /// in that time. In seconds, or a duration such as 500ms
+    #[arg(long, default_value = "5", value_name = "DURATION", value_parser = duration::<1>)]
     lag: Duration,
-    /// Time between two snapshots of a keyspace: hours, or a duration as 90m
-    #[arg(long, default_value = "24", value_parser = duration::<3600>)]
+    /// Interval between full snapshots of a keyspace: hours, or a duration such as 90m
+    #[arg(long, default_value = "24", value_name = "DURATION", value_parser = duration::<3600>)]
     snapshot_every: Duration,
-    /// How far back states stay restorable: days, or a duration as 36h
-    #[arg(long, default_value = "14", value_parser = duration::<86_400>)]
+    /// Retention period, within which any state can be restored: days, or a duration such as 36h
+    #[arg(long, default_value = "14", value_name = "DURATION", value_parser = duration::<86_400>)]
     keep: Duration,
-    /// A file to keep metrics in, for node_exporter's textfile collector
+    /// File to write Prometheus metrics to, for node_exporter's textfile collector
     #[arg(long)]
     metrics_file: Option<PathBuf>,
-    /// Exit once everything that existed at the start is written; non-zero if a keyspace is not
+    /// Back up everything that exists now and exit; the exit code is non-zero if a keyspace is
+    /// incomplete
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -70,13 +76,13 @@ pub struct Follow {
 /// Which state of a continuous backup a command reads.
 #[derive(Args, Clone)]
 pub struct StateFlags {
-    /// Continuous backup: the state at this revision; the newest if left out
+    /// Continuous backup: use the state at this revision (default: the latest)
     #[arg(long, conflicts_with = "to_time")]
     to_revision: Option<i64>,
-    /// Continuous backup: the state at this time, as 2026-12-17T21:24:40Z
+    /// Continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
     #[arg(long, value_parser = time)]
     to_time: Option<Target>,
-    /// Continuous backup with several histories: the one to use, as `backup list` names it
+    /// Continuous backup with several histories: use this one, as named by `backup list`
     #[arg(long)]
     history: Option<String>,
     /// Continuous backup with several histories: use the newest one of the cluster with this ID
@@ -100,8 +106,8 @@ impl StateFlags {
     /// For a source that turns out to be a file.
     pub fn refuse_for_file(&self) -> Result<(), String> {
         if self.to_revision.is_some() || self.to_time.is_some() || self.history.is_some() {
-            let why = "--to-revision, --to-time and --history need a continuous backup: a snapshot is of \
-                       one moment";
+            let why = "--to-revision, --to-time and --history need a continuous backup: a \
+                       snapshot holds only one point in time";
             return Err(why.to_string());
         }
         Ok(())
@@ -113,14 +119,17 @@ fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     let bare =
         text.parse::<u64>().ok().map(|count| Duration::from_secs(count.saturating_mul(SECONDS)));
     let duration = bare.or_else(|| crate::duration::nanos(text).map(Duration::from_nanos));
-    duration
-        .ok_or_else(|| "expected a whole number, or a duration as 500ms, 90m or 36h".to_string())
+    duration.ok_or_else(|| {
+        "expected a whole number, or a duration such as 500ms, 90m or 36h".to_string()
+    })
 }
 
 /// A time without a fraction stands for its whole second.
 fn time(text: &str) -> Result<Target, String> {
     let time = chrono::DateTime::parse_from_rfc3339(text);
-    let time = time.map_err(|error| format!("{error}: say 2026-12-17T21:24:40Z"))?;
+    let time = time.map_err(|error| {
+        format!("{error}: expected an RFC 3339 time such as 2026-12-17T21:24:40Z")
+    })?;
     let from_ms = u64::try_from(time.timestamp_millis()).unwrap_or(0);
     Ok(Target::Time { from_ms, until_ms: from_ms + if text.contains('.') { 0 } else { 999 } })
 }
@@ -132,7 +141,8 @@ fn to_the_second(time_ms: u64) -> String {
 impl Backup {
     pub fn run(&self) -> Result<Exit, String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;
+        let runtime =
+            runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
         runtime.block_on(async {
             match self {
                 Backup::Run(follow) => follow.run().await,
@@ -142,12 +152,14 @@ impl Backup {
                 }
                 Backup::Verify { place: name, state, allow_incomplete } => {
                     let place = state.place.open(name, Purpose::Read(None))?;
-                    let verified = continuous::verify(&place.location, &state.selection(*allow_incomplete)).await;
+                    let verified =
+                        continuous::verify(&place.location, &state.selection(*allow_incomplete))
+                            .await;
                     let verified = verified.map_err(|error| format!("{name}: {error}"))?;
                     let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
                     Ok(Exit::print(format!(
-                        "history {}: the snapshot of revision {} and {} changes after it are sound\n{}\
-                         checked {} objects\n",
+                        "history {}: the snapshot of revision {} and {} changes after it are \
+                         valid\n{}checked {} objects\n",
                         report.history,
                         default.base_revision,
                         default.revision - default.base_revision,
@@ -262,7 +274,7 @@ impl Follow {
         place.close().await;
         let unfollowed = outcome.map_err(|error| error.to_string())?.unfollowed;
         let lines = unfollowed.iter().map(|(name, why)| {
-            format!("Error: keyspace {name} is not backed up to its end: {why}\n")
+            format!("Error: keyspace {name} is not backed up to its latest revision: {why}\n")
         });
         let lines: String = lines.collect();
         Ok(if unfollowed.is_empty() { Exit::print("") } else { Exit::fail(1, lines) })
@@ -295,7 +307,7 @@ impl Connector for Cluster {
             }
             let channel = tokio::time::timeout(limit, connection.stream_channel(endpoint)).await;
             Ok(continuous::Connection::new(
-                channel.map_err(|_| format!("no answer in {limit:?}"))??,
+                channel.map_err(|_| format!("no response within {limit:?}"))??,
             ))
         })
     }
@@ -330,26 +342,30 @@ fn metrics(status: &Status) -> String {
     let mut page = Page::new();
     let revision = status.keyspaces.first().map_or(0, |default| default.revision);
     for (name, help, value) in [
-        ("revision", "The newest revision of the default keyspace in the backup.", revision as f64),
+        (
+            "revision",
+            "Newest revision of the default keyspace that is stored in the backup.",
+            revision as f64,
+        ),
         (
             "lag_seconds",
-            "How long the oldest change waits to be written.",
+            "Age of the oldest change that has not been written to the backup yet.",
             status.lag.as_secs_f64(),
         ),
         (
             "alive_timestamp_seconds",
-            "When the cluster last answered.",
+            "Unix time of the last response from the cluster.",
             (status.alive_ms / 1000) as f64,
         ),
         (
             "covered_timestamp_seconds",
-            "The newest time at which all keyspaces can be restored.",
+            "Newest Unix time to which all keyspaces can be restored.",
             status.covered_ms as f64 / 1000.0,
         ),
     ] {
         page.one(&format!("quorate_backup_{name}"), Type::Gauge, help, value);
     }
-    let help = "Passes that could not delete all expired objects.";
+    let help = "Number of retention passes that could not delete all expired objects.";
     page.one("quorate_backup_prune_failures_total", Type::Counter, help, status.prune_failures);
     let (followed, revision) =
         ("quorate_backup_keyspace_followed", "quorate_backup_keyspace_revision");
@@ -357,7 +373,11 @@ fn metrics(status: &Status) -> String {
     for keyspace in &status.keyspaces {
         page.value(followed, &[("keyspace", &keyspace.name)], u8::from(keyspace.problem.is_none()));
     }
-    page.family(revision, Type::Gauge, "The newest revision of the keyspace in the backup.");
+    page.family(
+        revision,
+        Type::Gauge,
+        "Newest revision of the keyspace that is stored in the backup.",
+    );
     for keyspace in &status.keyspaces {
         page.value(revision, &[("keyspace", &keyspace.name)], keyspace.revision);
     }

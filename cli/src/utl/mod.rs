@@ -27,11 +27,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[derive(Parser)]
-#[command(name = "quorateutl", about = "Works on quorate's and etcd's files")]
+#[command(name = "quorateutl", about = "Offline tools and backups for Quorate and etcd data")]
 #[command(infer_subcommands = true)]
 struct Typed {
-    /// How to print: simple, fields, json or table
-    #[arg(short, long, global = true, default_value = "simple")]
+    /// Output format: simple, fields, json or table
+    #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
     /// Accepted for etcdutl 3.7: a locked data directory is refused at once
     #[arg(long, global = true, hide = true, value_parser = super::ctl::connect::time)]
@@ -44,48 +44,50 @@ struct Typed {
 enum Command {
     /// Print the version
     Version,
-    /// Print a script that completes commands in a shell
+    /// Print a shell completion script
     Completion(manual::Completion),
     /// Write man pages and completions of the server and its tools into a directory
     #[command(hide = true)]
     Manual { dir: PathBuf },
-    /// Read the whole store and log of a data directory and check them
+    /// Check the store and the WAL of a stopped member for corruption; changes nothing
     Verify {
-        /// What the server is given as --data-dir; no server may be running on it
+        /// Data directory of the stopped member
         data_dir: PathBuf,
-        /// What the server is given as --wal-dir
+        /// WAL directory, if the member runs with --wal-dir
         #[arg(long)]
         wal_dir: Option<PathBuf>,
     },
-    /// Give back the free space in the file of a stopped member's store (of a running one: etcdctl defrag)
+    /// Defragment the store of a stopped member (for a running member, use `quorate ctl defrag`)
     Defrag {
-        /// What the server is given as --data-dir
+        /// Data directory of the stopped member
         #[arg(long)]
         data_dir: PathBuf,
     },
-    /// Make a data directory fit for another version: there is nothing to do, they all have one form
+    /// Accepted for etcdutl compatibility; changes nothing, because Quorate's files do not depend
+    /// on the etcd version
     Migrate {
-        /// What the server is given as --data-dir
+        /// Data directory of the stopped member
         #[arg(long)]
         data_dir: PathBuf,
-        /// The version that it is for, as 3.6
+        /// Target etcd version: 3.5, 3.6 or 3.7
         #[arg(long)]
         target_version: String,
-        /// Taken, and without effect
+        /// Accepted for etcdutl compatibility; has no effect
         #[arg(long)]
         force: bool,
     },
-    /// Backups: look at one, make a member of one, make one of a member that is stopped
+    /// Inspect or restore a snapshot, or save one from stopped members
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Continuous backups: every revision of a running cluster, quorate's or etcd's
+    /// Run, list and verify continuous backups of a Quorate or etcd cluster, for point-in-time
+    /// restore
     #[command(subcommand)]
     Backup(follow::Backup),
-    /// Print the hash over the history of a backup, as the HashKV RPC gives it
+    /// Print the hash of a snapshot's key history, as the HashKV RPC computes it
     Hashkv {
-        /// A snapshot, or a copy of a server's member/snap/db
+        /// Snapshot file, or a copy of a member's store file (member/snap/db)
         file: PathBuf,
-        /// The newest revision to hash; 0 is the newest that there is
+        /// Hash the history up to this revision; 0 means the latest
         #[arg(long, default_value_t = 0)]
         rev: i64,
         #[command(flatten)]
@@ -96,9 +98,9 @@ enum Command {
 /// The `snapshot` commands that need only a file. etcdctl 3.4 and 3.5 have them, so `ctl` offers them too.
 #[derive(Subcommand)]
 pub(crate) enum SnapshotFile {
-    /// Print what a backup holds: hash, revision, total keys, total size
+    /// Print a snapshot's hash, revision, number of keys and size
     Status {
-        /// A snapshot, or a copy of a server's member/snap/db
+        /// Snapshot file, or a copy of a member's store file (member/snap/db)
         file: PathBuf,
         /// List each keyspace instead: name, state, revision, replica count, quota
         #[arg(long)]
@@ -106,7 +108,8 @@ pub(crate) enum SnapshotFile {
         #[command(flatten)]
         wal: WalFlags,
     },
-    /// Make the data directory of a new cluster's member
+    /// Restore a snapshot or a continuous backup into the data directory of one member of a new
+    /// cluster
     Restore(Box<restore::Restore>),
 }
 
@@ -126,12 +129,13 @@ impl SnapshotFile {
 enum Snapshot {
     #[command(flatten)]
     File(SnapshotFile),
-    /// Write a snapshot of stopped members, their WALs included (of a running cluster:
-    /// quoratectl snapshot save)
+    /// Save a snapshot from the stores and WALs of stopped members (for a running cluster, use
+    /// `quorate ctl snapshot save`)
     Save {
         /// The file to write; it must not exist
         file: PathBuf,
-        /// A member's data directory; repeat the flag to take each keyspace from the one where it is newest
+        /// Data directory of a stopped member; if repeated, each keyspace is taken from the
+        /// directory with its newest state
         #[arg(long, required = true)]
         data_dir: Vec<PathBuf>,
         /// The member's --wal-dir; one for each --data-dir, in the same order
@@ -161,10 +165,13 @@ const VERSIONS: [&str; 3] = ["3.5", "3.6", "3.7"];
 fn migrate(disk: &Arc<dyn Disk>, data_dir: &Path, target: &str) -> Result<Exit, String> {
     let found = boot::whose(disk, data_dir, None).map_err(|error| error.to_string())?;
     if found.is_none() {
-        return Err(format!("there is no member in {}", data_dir.display()));
+        return Err(format!("there is no member data in {}", data_dir.display()));
     }
     if !VERSIONS.contains(&target) {
-        return Err(format!("wrong target version {target}: it is one of {}", VERSIONS.join(", ")));
+        return Err(format!(
+            "wrong target version {target}: expected one of {}",
+            VERSIONS.join(", ")
+        ));
     }
     Ok(Exit::print("storage version up-to-date\n"))
 }
@@ -174,8 +181,8 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
         true => Err(format!(
-            "{} belongs to user {owner}, who could not read what root writes there: run this as that user \
-             (runuser -u NAME -- ...)",
+            "{} belongs to user {owner}, who could not read files written by root: run this \
+             command as that user (runuser -u NAME -- ...)",
             data_dir.display()
         )),
         false => Ok(()),

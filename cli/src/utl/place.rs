@@ -31,8 +31,9 @@ const SCRATCH_PREFIX: &str = ".quorate-scratch-";
 
 #[derive(Args, Clone)]
 pub struct PlaceFlags {
-    /// Continuous backup: how long the object store may be silent before a request fails
+    /// Continuous backup: fail a request when the object store does not respond for this long
     #[arg(long, default_value = "30s", value_parser = timeout, env = "QUORATE_STORE_TIMEOUT")]
+    #[arg(value_name = "DURATION")]
     store_timeout: Duration,
     /// Continuous backup: an existing directory for uncompressed snapshots while they are transferred
     #[arg(long, env = "QUORATE_SCRATCH_DIR")]
@@ -121,7 +122,7 @@ fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, Stri
         .map_err(|error| format!("there is no backup there: {error}"))?
         .is_dir()
     {
-        return Err("a continuous backup is a directory, and this is a file".to_string());
+        return Err("a continuous backup must be a directory, but this is a file".to_string());
     }
     let store = LocalFileSystem::new_with_prefix(directory).map_err(text)?;
     Ok((Box::new(store.with_fsync(true).with_automatic_cleanup(true)), Key::default()))
@@ -129,8 +130,8 @@ fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, Stri
 
 fn open_bucket(url: &str) -> Result<Opened, String> {
     if cfg!(not(feature = "cloud")) {
-        let why = "this build keeps backups in directories alone: packages, and cargo build \
-                   --features cloud, know buckets";
+        let why = "this build supports only directories as backup locations: for object storage, \
+                   install a release package or build with --features cloud";
         return Err(why.to_string());
     }
     // rustls does not choose a provider by itself when several are compiled in.
@@ -183,7 +184,7 @@ async fn within<T>(
     request: impl Future<Output = object_store::Result<T>>,
 ) -> object_store::Result<T> {
     tokio::time::timeout(limit, request).await.unwrap_or_else(|_| {
-        let source = format!("no answer in {limit:?} (see --store-timeout)").into();
+        let source = format!("no response within {limit:?} (see --store-timeout)").into();
         Err(object_store::Error::Generic { store: "object store", source })
     })
 }
@@ -267,7 +268,9 @@ impl Store {
                                 sink(chunk)?;
                             }
                             _ if offset >= size => return Ok(()),
-                            Ok(None) => break format!("it ended after {offset} of {size} bytes"),
+                            Ok(None) => {
+                                break format!("the download ended after {offset} of {size} bytes");
+                            }
                             Err(error) => break text(error),
                         }
                     }
@@ -336,7 +339,10 @@ impl Scratch {
                 Err(error) => failures.push(format!("{}: {error}", parent.display())),
             }
         }
-        Err(format!("no scratch directory ({}); name one with --scratch-dir", failures.join("; ")))
+        Err(format!(
+            "cannot create a scratch directory ({}); choose one with --scratch-dir",
+            failures.join("; ")
+        ))
     }
 
     fn create_in(parent: &Path) -> std::io::Result<Scratch> {
@@ -353,7 +359,7 @@ impl Scratch {
         let mut random = [0; 8];
         SystemRandom::new()
             .fill(&mut random)
-            .map_err(|_| std::io::Error::other("no randomness"))?;
+            .map_err(|_| std::io::Error::other("cannot generate a random name"))?;
         let path = parent.join(format!("{SCRATCH_PREFIX}{:x}", u64::from_be_bytes(random)));
         DirBuilder::new().mode(0o700).create(&path)?;
         let lock = File::open(&path)?;

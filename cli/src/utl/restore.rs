@@ -25,30 +25,32 @@ use tokio::runtime::Runtime;
 
 #[derive(Args)]
 pub struct Restore {
-    /// A snapshot, or a copy of a server's member/snap/db, quorate's or etcd's; or what `backup run`
-    /// writes to: a directory or a URL
+    /// Quorate or etcd snapshot, copy of a store file (member/snap/db), or the directory or URL of
+    /// a continuous backup
     file: PathBuf,
     #[command(flatten)]
     state: StateFlags,
-    /// The member's name
+    /// Name of this member; must match its entry in --initial-cluster
     #[arg(long, default_value = "default")]
     name: String,
-    /// The directory to make; NAME.quorate if left out, which is also the server's default
+    /// Data directory to create (default: NAME.quorate, as for the server)
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Directory for the new member's WAL; give the server the same --wal-dir
     #[arg(long)]
     wal_dir: Option<PathBuf>,
-    /// Every member of the new cluster, the same for each: name=URL,name=URL
+    /// All members of the new cluster as NAME=PEER_URL, comma-separated; use the same value for
+    /// every member
     #[arg(long, default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// Makes the new cluster another one than any before
+    /// Token from which the new cluster's ID is derived; use the same new value for every member
     #[arg(long, default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// Where the others reach this member
+    /// Peer URLs of this member, comma-separated
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
-    /// Take a file that has no hash, as a copy of a data directory's file
+    /// Skip the integrity hash check; needed for a file copied from a data directory, which has no
+    /// hash
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
     skip_hash_check: bool,
@@ -57,15 +59,15 @@ pub struct Restore {
     allow_incomplete: bool,
     #[command(flatten)]
     source_wal: WalFlags,
-    /// Revisions to leave out behind the newest one, so that none comes twice for clients that have seen
-    /// more than the backup has
+    /// Add this number to the restored revision, so that revisions do not go backwards for clients
+    /// that saw writes after the backup; requires --mark-compacted
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..1 << 62))]
     bump_revision: i64,
-    /// Count everything up to there as compacted, so that such clients list anew
+    /// Mark the bumped revision as compacted, so that watchers list again; requires --bump-revision
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
     mark_compacted: bool,
-    /// Taken for etcdutl's sake
+    /// Accepted for etcdutl compatibility; has no effect
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
 }
@@ -84,7 +86,8 @@ impl Restore {
         if self.mark_compacted != (self.bump_revision > 0) {
             return Ok(Exit::fail(
                 128,
-                "Error: --mark-compacted required if --bump-revision > 0, and the other way round\n",
+                "Error: --mark-compacted required if --bump-revision > 0, and --bump-revision \
+                 required with --mark-compacted\n",
             ));
         }
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
@@ -99,10 +102,14 @@ impl Restore {
         let taken = disk.exists(&config.data_dir.join("member/snap/db"));
         if taken.map_err(|error| error.to_string())? {
             let directory = config.data_dir.display();
-            return Err(format!("data-dir \"{directory}\" not empty: a member is in it already"));
+            return Err(format!(
+                "data-dir \"{directory}\" not empty: it already holds a member; move it away, or \
+                 choose another --data-dir"
+            ));
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;
+        let runtime =
+            runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
         let io = tokio_backend::io(runtime.handle().clone());
         let boot = runtime.block_on(serve::boot_config(&config, &io))?;
         let Founding::New { members, .. } = boot.founding else {

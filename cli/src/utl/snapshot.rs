@@ -38,6 +38,7 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
     let text = |error: RestoreError| error.to_string();
     let source = wal.open(file).map_err(text)?;
     let (held, missing) = (source.keyspaces().map_err(text)?, source.missing().map_err(text)?);
+    let no_quota = if crate::terminal::is_output() { "none" } else { "-" };
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
     for KeyspaceSummary { info, revision, replicas, .. } in &held {
         let phase = format!("{:?}", info.phase).to_lowercase();
@@ -49,7 +50,8 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
             "quotaBytes": info.quota_bytes,
         }));
         let replicas = replicas.map_or("all".into(), |count| count.to_string());
-        let quota = if info.quota_bytes > 0 { human_bytes(info.quota_bytes) } else { "-".into() };
+        let quota =
+            if info.quota_bytes > 0 { human_bytes(info.quota_bytes) } else { no_quota.into() };
         rows.push(vec![info.name.clone(), phase, revision.to_string(), replicas, quota]);
     }
     for MissingKeyspace { name, reason } in &missing {
@@ -58,7 +60,7 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
     }
     let table: Table<'_> = (&["KEYSPACE", "STATE", "REVISION", "REPLICAS", "QUOTA"], rows);
     let forms = Forms {
-        simple: &|page| page.rows(&table),
+        simple: &|page| page.rows_or_table(&table),
         json: Some(json!({ "keyspaces": objects }).to_string()),
         table: Some(&table),
         ..Forms::default()
@@ -106,7 +108,7 @@ fn open_members(
     let open = |(at, data_dir): (usize, &PathBuf)| {
         let store = data_dir.join("member/snap/db");
         if !disk.exists(&store).map_err(|error| error.to_string())? {
-            return Err(format!("there is no member in {}", data_dir.display()));
+            return Err(format!("there is no member data in {}", data_dir.display()));
         }
         let wal = wal_dirs.get(at).cloned().unwrap_or_else(|| data_dir.join("member/wal"));
         StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
@@ -131,7 +133,7 @@ pub fn save(
 ) -> Result<Exit, String> {
     let text = |error: RestoreError| error.to_string();
     if disk.exists(file).map_err(|error| error.to_string())? {
-        return Err(format!("{} exists: give another name", file.display()));
+        return Err(format!("{} exists: choose another file name", file.display()));
     }
     let stores = open_members(disk, data_dirs, wal_dirs)?;
     let (image, origins) = Image::newest_of(&stores).map_err(text)?;

@@ -16,10 +16,11 @@ const LISTED_MAX: usize = 20;
 
 #[derive(Args, Default)]
 pub struct WalFlags {
-    /// For a store file (member/snap/db): its member's WAL directory, if that is not member/wal beside it
+    /// For a store file (member/snap/db): WAL directory to replay (default: member/wal of the same
+    /// data directory)
     #[arg(long, value_name = "DIR", conflicts_with = "ignore_wal")]
     source_wal_dir: Option<PathBuf>,
-    /// For a store file: use its last checkpoint alone, without the WAL beside it
+    /// For a store file: do not replay the WAL, which omits the writes after the last checkpoint
     #[arg(long)]
     ignore_wal: bool,
 }

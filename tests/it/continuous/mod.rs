@@ -195,7 +195,7 @@ fn a_running_backup_notices_that_the_cluster_was_replaced() {
         restore first --history $1; up first; test "$(keys)" = old; ctl keyspace list team; down
         restore second --history $2; up second; test "$(keys)" = "new1 new2"
         # A stop while the cluster is unreachable has not saved its newest state.
-        follow; down; if unfollow; then exit 1; fi; grep "is not backed up to its end" backup.log
+        follow; down; if unfollow; then exit 1; fi; grep "is not backed up to its latest revision" backup.log
     "#;
     script("continuous-replaced", "127.3.65", commands);
 }

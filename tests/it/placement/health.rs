@@ -129,7 +129,7 @@ fn keyspaces_are_named_while_the_default_keyspace_has_no_quorum() {
     third.kill();
     let list = lists(first, &[], &["all no-quorum", "own serving", "single no-replicas"]);
     assert!(
-        list.code == 0 && list.stderr.contains("no quorum of the default keyspace"),
+        list.code == 0 && list.stderr.contains("the default keyspace has no quorum"),
         "{list:?}"
     );
     assert!(ok(first, &["keyspace", "where", "single"]).starts_with("single, 1, m3, "));

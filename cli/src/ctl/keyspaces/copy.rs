@@ -34,19 +34,22 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
 pub struct New {
-    /// The new keyspace
+    /// Name of the new keyspace
     name: String,
-    /// Its keys as they were at this revision; users and leases are the newest
+    /// Copy the keys as of this revision (default: the latest); users and leases are not rolled
+    /// back
     #[arg(long, value_parser = value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Leave out so many revisions and compact: clients that have seen later ones (Kubernetes) list anew
+    /// Add this number to the revision and compact the history, so that clients that saw later
+    /// revisions (such as Kubernetes) list again
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
-    /// Its quota on each member, as 500MB or 2GiB; 0 is unlimited. The source's if left out
-    #[arg(long, value_parser = bytes)]
+    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: the
+    /// source's)
+    #[arg(long, value_name = "SIZE", value_parser = bytes)]
     quota: Option<u64>,
-    /// Number of replicas; 0 keeps one on every member. The source's if left out
-    #[arg(long)]
+    /// Number of replicas; 0 keeps one on every member (default: the source's)
+    #[arg(long = "replicas", alias = "copies", value_name = "N")]
     copies: Option<u64>,
 }
 
@@ -55,12 +58,14 @@ pub struct New {
 pub struct Origin {
     /// A snapshot, a copy of a member's store file, or the location of a continuous backup
     file: PathBuf,
-    /// The keyspace's name in the backup. If left out: NAME in a continuous backup; `default` in a file, unless that also has a keyspace NAME
+    /// Keyspace to read from the backup (default: NAME for a continuous backup, `default` for a
+    /// file). Required if the file has a keyspace called NAME
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// Continuous backup: accept the keyspace's last stored state if it was not followed to the wanted time
+    /// Continuous backup: if the keyspace's backup ends before the requested time, restore its last
+    /// state
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -128,7 +133,10 @@ impl New {
         let place = origin.state.place.open(&name, Purpose::Read(None))?;
         let prepared = continuous::prepare(&place.location, &selection).await.map_err(|error| {
             let is_unknown = origin.from.is_none() && error.to_string().contains("has no keyspace");
-            format!("{name}: {error}{}", if is_unknown { "; --from names the source" } else { "" })
+            format!(
+                "{name}: {error}{}",
+                if is_unknown { "; select the source keyspace with --from" } else { "" }
+            )
         })?;
         let (report, (info, replicas)) = (&prepared.report, prepared.settings());
         let settings = Settings::of(info, replicas);
@@ -167,12 +175,17 @@ impl New {
         let found = source.keyspaces()?.into_iter().find(|it| is_wanted(it.group, &it.info.name));
         let Some(keyspace) = found else {
             let missing = source.missing()?.into_iter().find(|keyspace| keyspace.name == from);
-            let why = missing
-                .map_or("`snapshot status --keyspaces` lists those it has".into(), |it| it.reason);
+            let why = missing.map_or(
+                "`snapshot status --keyspaces` lists the keyspaces in the file".into(),
+                |it| it.reason,
+            );
             return Err(format!("{} has no keyspace {from}: {why}", file.display()).into());
         };
         if keyspace.info.phase == Phase::Loading {
-            return Err(format!("{from} was being restored when the snapshot was taken").into());
+            return Err(format!(
+                "keyspace {from} is incomplete: it was being restored when the snapshot was taken"
+            )
+            .into());
         }
         let settings = Settings::from(&keyspace);
         match source {
@@ -233,9 +246,11 @@ impl New {
         let made = KeyspacesClient::new(ctl.member().await?).create(create).await?.into_inner();
         if made.phase() != pb::KeyspacePhase::Loading {
             // It may have been written since: whoever wants it as the file has it must not think that it is.
-            return Err(
-                format!("{} was made of this before, and is left as it is", made.name).into()
-            );
+            return Err(format!(
+                "keyspace {} was already restored from this source, and was left unchanged",
+                made.name
+            )
+            .into());
         }
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
@@ -245,7 +260,10 @@ impl New {
             Ok(keyspace) => one(ctl, &keyspace),
             Err(mut failure) => {
                 if give_up(ctl, &made).await.is_err() {
-                    failure.text += &format!("; see what is left: keyspace list {}", made.name);
+                    failure.text += &format!(
+                        "; a partial keyspace may remain: check `keyspace list {}`",
+                        made.name
+                    );
                 }
                 Err(failure)
             }

@@ -46,8 +46,8 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
-            "Warning: the member reaches no quorum of the default keyspace: keyspaces that were created, changed \
-             or deleted recently may be listed as they were before"
+            "Warning: the default keyspace has no quorum that this member can reach: the \
+                   list may not show recently created, changed or deleted keyspaces"
         );
     }
     for (problem, _) in Unhealthy::from_status(status).findings() {
@@ -189,20 +189,24 @@ impl Cause {
 fn remedy(state: State, cause: &Cause) -> &'static str {
     match (state, cause) {
         (State::NoReplicas, _) => {
-            "requests fail: bring back a majority of the members that host it (`keyspace where`); if they are \
-             lost, `keyspace delete NAME --now` and `keyspace restore` from a backup: docs/placement.md"
+            "requests fail: bring back a majority of the members that host it (`keyspace \
+             placement`); if they are lost, `keyspace delete NAME --now` and `keyspace restore` \
+             from a backup: docs/placement.md"
         }
         (State::NoQuorum, _) => {
-            "writes and linearizable reads fail: bring back the members that host it (`keyspace where`); if they \
-             are lost, restore it from a surviving replica or a backup: docs/placement.md"
+            "writes and linearizable reads fail: bring back the members that host it (`keyspace \
+             placement`); if they are lost, restore it from a surviving replica or a backup: \
+             docs/placement.md"
         }
         (State::NoLeader, _) => {
-            "writes and linearizable reads fail: its members must reach each other at their peer URLs, and an \
-             interrupted move needs its target back (`keyspace where`)"
+            "writes and linearizable reads fail: its members must reach each other at their peer \
+             URLs, and an interrupted replica move needs its target member running (`keyspace \
+             placement`)"
         }
         (_, Cause::Known { unreachable, .. }) if unreachable.is_empty() => {
-            "it still serves; if no move is under way (`keyspace where`), add a member that can take a replica, or \
-             lower the replication factor: `keyspace place NAME --copies=N`"
+            "it still serves; if no move is under way (`keyspace placement`), add a member that \
+             can take a replica, or lower the replication factor: `keyspace place NAME \
+             --replicas=N`"
         }
         _ => {
             "it still serves, but tolerates fewer failures: bring the unreachable members back, or replace them"

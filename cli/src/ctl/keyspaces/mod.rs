@@ -3,9 +3,10 @@
 mod copy;
 pub mod health;
 mod places;
+mod tables;
 
 use super::connect::{Asker, Connection};
-use super::page::{Answer, Forms, Page, Table};
+use super::page::{Forms, Page};
 use super::{BAD_CONNECTION, Ctl, Done, Failure, auth, snapshot};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
@@ -23,73 +24,102 @@ use tonic::Code;
 
 #[derive(Subcommand)]
 pub enum Keyspace {
-    /// Make a keyspace, or find that it is there
+    /// Create a keyspace; succeeds if it already exists
     Create {
-        /// Up to 63 of a-z, 0-9 and inner hyphens
+        /// Keyspace name: up to 63 lowercase letters, digits and hyphens, with no hyphen first or
+        /// last
         name: String,
-        /// What it may take on each member, as 500MB or 2GiB; 0 is all there is
-        #[arg(long, default_value = "0", value_parser = bytes)]
+        /// Storage quota of each replica, such as 500MB or 2GiB; 0 means that only the member's
+        /// quota applies
+        #[arg(long, default_value = "0", value_name = "SIZE", value_parser = bytes)]
         quota: u64,
-        /// On so many members, and then in their snapshots alone; 0 is on all, for good
-        #[arg(long, default_value_t = 0)]
+        /// Number of replicas; 0 keeps one on every member, which cannot be changed later
+        #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
         copies: u64,
-        /// Switch users on in it, and print what its first one needs: variables for etcdctl
-        #[arg(long)]
+        /// Enable authentication in the new keyspace, and print its root user's generated
+        /// credentials as environment variables
+        #[arg(long = "enable-auth", alias = "owner")]
         owner: bool,
     },
     /// List the named keyspaces, or one of them, with their health; works without a quorum
-    List { name: Option<String> },
-    /// Change what a keyspace may take; a full one takes writes again some seconds after
+    List {
+        /// Show only this keyspace
+        name: Option<String>,
+    },
+    /// Set a keyspace's storage quota; a full keyspace accepts writes again a few seconds after it
+    /// is raised
     Quota {
+        /// Keyspace name
         name: String,
-        /// As 500MB or 2GiB; 0 is all there is
+        /// Quota of each replica, such as 500MB or 2GiB; 0 means that only the member's quota
+        /// applies
         #[arg(value_parser = bytes)]
         quota: u64,
     },
-    /// Change what else it may have and do; what is not named stays, and 0 is no limit
+    /// Set a keyspace's limits; omitted limits are unchanged, and 0 removes a limit
     Limit {
+        /// Keyspace name
         name: String,
-        /// Those that are there can still be written
+        /// Maximum number of keys; existing keys can still be updated at the limit
         #[arg(long)]
         keys: Option<u64>,
+        /// Maximum number of leases
         #[arg(long)]
         leases: Option<u64>,
-        /// On each member
+        /// Maximum number of watchers on each member
         #[arg(long)]
         watchers: Option<u64>,
-        /// On each member; who is faster waits, for a second at most
+        /// Request rate limit on each member; excess requests wait up to a second, and are rejected
+        /// beyond that
         #[arg(long)]
         requests_per_second: Option<u64>,
-        /// Written and sent by each member, as 20MB
-        #[arg(long, value_parser = bytes)]
+        /// Rate limit on the bytes that each member writes and sends, such as 20MB
+        #[arg(long, value_name = "SIZE", value_parser = bytes)]
         bytes_per_second: Option<u64>,
-        /// What is older is compacted: as 1h or 1000revisions; `all` keeps all, 0 what the members keep
+        /// History kept by automatic compaction, such as 1h or 1000revisions; `all` disables
+        /// automatic compaction, and 0 uses the members' --auto-compaction-retention
         #[arg(long, value_parser = history)]
         history: Option<History>,
     },
-    /// Write a snapshot of one, which etcd takes too, without being one of its users
-    Export { name: String, file: PathBuf },
-    /// Make a keyspace from a snapshot or a continuous backup, with its revisions, leases and users
+    /// Save one keyspace as a snapshot that etcd can also restore; needs no credentials for that
+    /// keyspace
+    Export {
+        /// Keyspace name
+        name: String,
+        /// File to write
+        file: PathBuf,
+    },
+    /// Create a keyspace from a snapshot or a continuous backup, with its revisions, leases and
+    /// users
     Restore {
         #[command(flatten)]
         new: copy::New,
         #[command(flatten)]
         origin: copy::Origin,
     },
-    /// Make a keyspace that is a copy of another, by way of a temporary file
+    /// Create a keyspace as a copy of another; the data passes through a temporary file on this
+    /// machine
     Clone {
+        /// Keyspace to copy
         source: String,
         #[command(flatten)]
         new: copy::New,
     },
-    /// Refuse its clients, and keep everything as it is, also what was deleted
-    Suspend { name: String },
-    /// Serve its clients again, also after `delete` while there is time
-    Resume { name: String },
-    /// Refuse its clients, and remove it for good after a day
-    Delete {
+    /// Stop serving a keyspace but keep its data; this also cancels a pending deletion
+    Suspend {
+        /// Keyspace name
         name: String,
-        /// Without the day in which it can be called back
+    },
+    /// Serve a suspended keyspace again, or undo a `delete` within 24 hours
+    Resume {
+        /// Keyspace name
+        name: String,
+    },
+    /// Stop serving a keyspace, and delete it permanently after 24 hours
+    Delete {
+        /// Keyspace name
+        name: String,
+        /// Delete it permanently at once; this cannot be undone
         #[arg(long)]
         now: bool,
     },
@@ -114,7 +144,7 @@ fn bytes(text: &str) -> Result<u64, String> {
         _ => None,
     };
     let size = scale.and_then(|scale: u64| number.parse::<u64>().ok()?.checked_mul(scale));
-    size.ok_or_else(|| "say 500MB, 2GiB or a number of bytes".to_string())
+    size.ok_or_else(|| "expected a size such as 500MB or 2GiB, or a number of bytes".to_string())
 }
 
 /// One of the two at most is not 0.
@@ -138,7 +168,9 @@ fn history(text: &str) -> Result<History, String> {
     };
     // `0s` reads as "keep nothing", and might keep everything.
     let said = said.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
-    said.ok_or_else(|| "say 1h, 30m, 1000revisions, all or 0".to_string())
+    said.ok_or_else(|| {
+        "expected a duration such as 1h, a count such as 1000revisions, all, or 0".to_string()
+    })
 }
 
 impl Keyspace {
@@ -154,9 +186,11 @@ impl Keyspace {
             Keyspace::Create { name, quota, copies, owner } => {
                 let list = pb::KeyspaceListRequest { name: name.clone() };
                 if *owner && client.list(list).await.is_ok() {
-                    return Err(
-                        format!("{name} is there already: its users are its own affair").into()
-                    );
+                    return Err(format!(
+                        "keyspace {name} already exists: --enable-auth applies only to a new \
+                         keyspace; use `--keyspace={name} auth enable`"
+                    )
+                    .into());
                 }
                 let request = pb::KeyspaceCreateRequest {
                     name: name.clone(),
@@ -172,7 +206,7 @@ impl Keyspace {
                     Ok(status) => {
                         health::warn(&status);
                         let reply = pb::KeyspaceListResponse { keyspaces: status.keyspaces };
-                        all(ctl, &reply, &reply.keyspaces)
+                        tables::keyspaces(ctl, &reply, &reply.keyspaces)
                     }
                     Err(error) if matches!(error.code(), Code::Unavailable | Code::Cancelled) => {
                         list_from_metrics(ctl, name.as_deref(), error.into()).await
@@ -224,9 +258,13 @@ impl Keyspace {
                     return Err(tonic::Status::from(ApiError::KeyspaceNotFound).into());
                 }
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
-                let how = match *now || left.is_err_and(|status| status.code() == Code::NotFound) {
-                    true => "is gone",
-                    false => "is deleted; `keyspace resume` calls it back within a day",
+                let is_gone = *now || left.is_err_and(|status| status.code() == Code::NotFound);
+                // Scripts get the released text.
+                let how = match (is_gone, crate::terminal::is_output()) {
+                    (true, true) => "deleted permanently",
+                    (false, true) => "deleted; `keyspace resume` can undo this within 24 hours",
+                    (true, false) => "is gone",
+                    (false, false) => "is deleted; `keyspace resume` calls it back within a day",
                 };
                 let line = |page: &mut Page| page.line(format_args!("Keyspace {name} {how}"));
                 ctl.print(&Forms::of(&reply, &line))
@@ -247,7 +285,7 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> D
     keyspaces.retain(|keyspace| name.is_none_or(|name| name == keyspace.name));
     if !keyspaces.is_empty() {
         let reply = pb::KeyspaceListResponse { keyspaces };
-        all(ctl, &reply, &reply.keyspaces)?;
+        tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
         eprintln!(
             "Warning: the list is partial: it has only the names and states of unhealthy keyspaces, from /metrics"
         );
@@ -258,7 +296,9 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> D
 /// Gives a new keyspace its first user, and says how one gets in as that.
 async fn own(ctl: &Ctl, name: &str) -> Done {
     let mut random = [0; 16];
-    SystemRandom::new().fill(&mut random).map_err(|_| "no random bytes".to_string())?;
+    SystemRandom::new()
+        .fill(&mut random)
+        .map_err(|_| "cannot generate a random password".to_string())?;
     let password = format!("{:032x}", u128::from_be_bytes(random));
     let within = Connection {
         keyspace: Some(name.to_string()),
@@ -284,7 +324,8 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
     match endpoints.is_empty() {
         // Clients that are not ours would end in the default keyspace.
         true => say!(
-            "# No host name leads to it (--keyspace-domain): for quorate ctl alone, with --endpoints"
+            "# No host name selects this keyspace (see --keyspace-domain): use quorate \
+                      ctl with --endpoints"
         ),
         false => say!("ETCDCTL_ENDPOINTS={}", endpoints.into_iter().collect::<Vec<_>>().join(",")),
     }
@@ -293,7 +334,8 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
     let status = AuthClient::new(ctl.member().await?).auth_status(AuthStatusRequest {}).await;
     if status.is_ok_and(|status| !status.get_ref().enabled) {
         eprintln!(
-            "Warning: the default keyspace has no users: whoever reaches it can export and delete {name}"
+            "Warning: authentication is disabled in the default keyspace: any client that \
+                   reaches it can export and delete {name}"
         );
     }
     Ok(())
@@ -316,66 +358,8 @@ async fn change(
     one(ctl, &client.change(request).await.map_err(Failure::from)?.into_inner())
 }
 
-/// By the names of their flags.
-fn limits(of: pb::KeyspaceLimits) -> String {
-    let all = [
-        ("keys", of.keys),
-        ("leases", of.leases),
-        ("watchers", of.watchers),
-        ("requests-per-second", of.requests_per_second),
-        ("bytes-per-second", of.bytes_per_second),
-    ];
-    let history = match (of.history_ms, of.history_revisions) {
-        (Some(ms), _) => Some(crate::duration::text(ms)),
-        (_, Some(ALL_REVISIONS..)) => Some("all".to_string()),
-        (_, count) => count.map(|count| format!("{count}revisions")),
-    };
-    let set = all.into_iter().filter_map(|(name, most)| Some(format!("{name}={}", most?)));
-    let set: Vec<String> = set.chain(history.map(|it| format!("history={it}"))).collect();
-    if set.is_empty() { "-".to_string() } else { set.join(" ") }
-}
-
 fn one(ctl: &Ctl, keyspace: &pb::Keyspace) -> Done {
-    all(ctl, keyspace, std::slice::from_ref(keyspace))
-}
-
-fn all(ctl: &Ctl, reply: &dyn Answer, keyspaces: &[pb::Keyspace]) -> Done {
-    let row = |keyspace: &pb::Keyspace| {
-        let quota = match keyspace.quota_bytes {
-            0 => "-".to_string(),
-            bytes => bytes.to_string(),
-        };
-        // No replica has reported its figures.
-        let known = |figure: String| if keyspace.revision == 0 { "-".to_string() } else { figure };
-        vec![
-            keyspace.name.clone(),
-            health::phase(keyspace),
-            known(keyspace.keys.to_string()),
-            known(keyspace.revision.to_string()),
-            known(keyspace.bytes.to_string()),
-            quota,
-            match keyspace.cluster_id {
-                0 => "-".to_string(),
-                id => format!("{id:016x}"),
-            },
-            limits(keyspace.limits.unwrap_or_default()),
-        ]
-    };
-    let names = ["NAME", "PHASE", "KEYS", "REVISION", "BYTES", "QUOTA", "CLUSTER ID", "LIMITS"];
-    print_table(ctl, reply, &(&names, keyspaces.iter().map(row).collect()))
-}
-
-fn print_table(ctl: &Ctl, reply: &dyn Answer, table: &Table<'_>) -> Done {
-    let fields = |page: &mut Page| {
-        for (name, value) in table.1.iter().flat_map(|row| table.0.iter().zip(row)) {
-            page.field(name, value);
-        }
-    };
-    ctl.print(&Forms {
-        fields: Some(&fields),
-        table: Some(table),
-        ..Forms::of(reply, &|page| page.rows(table))
-    })
+    tables::keyspaces(ctl, keyspace, std::slice::from_ref(keyspace))
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! `keyspace where`, `place`, `members`, `zone` and `drain`. Members are called by their names or ids.
+//! `keyspace placement`, `place`, `members`, `zone` and `drain`. Members are called by their names
+//! or ids.
 
 use super::super::connect::Asker;
 use super::super::{Ctl, Done, Failure};
-use super::{health, print_table};
+use super::{health, tables};
 use crate::progress::Progress;
 use clap::Subcommand;
 use quorate::api::proto::quorate as pb;
@@ -15,26 +16,40 @@ const PATIENCE: Duration = Duration::from_secs(15);
 
 #[derive(Subcommand)]
 pub enum Places {
-    /// Print on which members keyspaces are, where they move to, and why
-    Where { name: Option<String> },
-    /// Change how many copies a keyspace has or where they are, and wait until it is so
+    /// Show the members that host each keyspace, its leader, and any replica move in progress
+    #[command(alias = "where")]
+    Placement {
+        /// Show only this keyspace
+        name: Option<String>,
+    },
+    /// Change a keyspace's number of replicas or pin them to members, and wait until they have
+    /// moved
     Place {
+        /// Keyspace name; it must have been created with --replicas
         name: String,
-        /// Wherever the cluster finds best
-        #[arg(long, required_unless_present = "on", conflicts_with = "on")]
+        /// Number of replicas; the cluster chooses the members
+        #[arg(long = "replicas", alias = "copies", value_name = "N")]
+        #[arg(required_unless_present = "on", conflicts_with = "on")]
         copies: Option<u64>,
-        /// One on each of these members
-        #[arg(long, value_delimiter = ',', value_name = "MEMBER,...")]
+        /// Pin one replica to each of these members: names or IDs, comma-separated
+        #[arg(long = "members", alias = "on", value_delimiter = ',', value_name = "MEMBER,...")]
         on: Vec<String>,
     },
-    /// Print the members with their zones and their numbers of copies
+    /// List the members with their zone, number of replicas and state
     Members,
-    /// Say which members fail together: copies are spread over zones
-    Zone { member: String, zone: String },
-    /// Move all copies and leaders off a member, and wait until it has no copy left
-    Drain {
+    /// Assign a member to a zone (failure domain); a keyspace's replicas are spread across zones
+    Zone {
+        /// Member name or ID
         member: String,
-        /// Let them come back
+        /// Zone name, such as a rack or an availability zone
+        zone: String,
+    },
+    /// Move leaders, and the replicas of keyspaces created with --replicas, off a member; waits
+    /// until the replicas have moved
+    Drain {
+        /// Member name or ID
+        member: String,
+        /// Allow replicas and leaders on the member again
         #[arg(long)]
         undo: bool,
     },
@@ -48,12 +63,12 @@ struct Cluster {
 impl Places {
     pub async fn run(&self, ctl: &Ctl, client: KeyspacesClient<Asker>) -> Done {
         let mut cluster = Cluster { client, told: pb::SitesResponse::default() };
-        // `where` must work without a quorum.
-        if !matches!(self, Places::Where { .. }) {
+        // `placement` must work without a quorum.
+        if !matches!(self, Places::Placement { .. }) {
             cluster.mark(0, None, None).await?;
         }
         match self {
-            Places::Where { name } => {
+            Places::Placement { name } => {
                 return cluster.print_places(ctl, name.as_deref().unwrap_or("")).await;
             }
             Places::Place { name, copies, on } => {
@@ -71,7 +86,7 @@ impl Places {
                 }
             }
         }
-        cluster.print_sites(ctl)
+        tables::members(ctl, &cluster.told)
     }
 }
 
@@ -90,8 +105,10 @@ impl Cluster {
         };
         match self.told.sites.iter().filter(is_meant).collect::<Vec<_>>()[..] {
             [site] => Ok(site),
-            [] => Err(format!("there is no member {member}: see `keyspace members`")),
-            _ => Err(format!("several members are called {member}: say its id")),
+            [] => Err(format!(
+                "there is no member {member}: `keyspace members` lists their names and IDs"
+            )),
+            _ => Err(format!("several members are named {member}: use the member ID")),
         }
     }
 
@@ -145,8 +162,9 @@ impl Cluster {
         if self.told.moving > 0 {
             *moved = Instant::now();
         }
-        let why = "nothing moves: no member can take the copies, or too few that have them are there (see \
-                   `keyspace members`). The wish stands, and is followed when that changes";
+        let why = "no replica has moved for 15 seconds: no member can take the replicas, or too \
+                   few of the current hosts are reachable (see `keyspace members`). The change \
+                   stays in effect, and is carried out when that becomes possible";
         if moved.elapsed() > PATIENCE { Err(why.to_string().into()) } else { Ok(()) }
     }
 
@@ -155,41 +173,6 @@ impl Cluster {
         health::warn(&status);
         let pb::KeyspaceStatusResponse { keyspaces, mut members, .. } = status;
         members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        let reply = pb::KeyspaceListResponse { keyspaces };
-        let names = |ids: &[u64]| {
-            let sites = members.iter().filter(|site| ids.contains(&site.id));
-            or_dash(sites.map(|site| site.name.as_str()).collect::<Vec<_>>().join(" "))
-        };
-        let row = |keyspace: &pb::Keyspace| {
-            let it = keyspace.placement.clone().unwrap_or_default();
-            let copies = if it.copies == 0 { "all".to_string() } else { it.copies.to_string() };
-            let (on, leader) = (names(&it.homes), names(&[keyspace.leader]));
-            vec![
-                keyspace.name.clone(),
-                copies,
-                on,
-                leader,
-                names(&it.moving_to),
-                or_dash(it.reason),
-            ]
-        };
-        let columns = ["NAME", "COPIES", "ON", "LEADER", "MOVING TO", "WHY"];
-        print_table(ctl, &reply, &(&columns, reply.keyspaces.iter().map(row).collect()))
+        tables::placement(ctl, &pb::KeyspaceListResponse { keyspaces }, &members)
     }
-
-    fn print_sites(&self, ctl: &Ctl) -> Done {
-        let row = |site: &pb::Site| {
-            let states = [(site.away, "away"), (site.drained, "drained"), (site.full, "full")];
-            let state: Vec<&str> =
-                states.into_iter().filter_map(|(is, word)| is.then_some(word)).collect();
-            let (id, zone) = (format!("{:x}", site.id), or_dash(site.zone.clone()));
-            vec![id, site.name.clone(), zone, site.copies.to_string(), or_dash(state.join(" "))]
-        };
-        let columns = ["ID", "NAME", "ZONE", "COPIES", "STATE"];
-        print_table(ctl, &self.told, &(&columns, self.told.sites.iter().map(row).collect()))
-    }
-}
-
-fn or_dash(text: String) -> String {
-    if text.is_empty() { "-".to_string() } else { text }
 }

@@ -64,7 +64,7 @@ impl Settings {
         if voters < self.replicas {
             eprintln!(
                 "Warning: the source has {0} replicas, but this cluster has only {voters} voting \
-                 members; after adding members, run `keyspace place {name} --copies={0}`",
+                 members; after adding members, run `keyspace place {name} --replicas={0}`",
                 self.replicas
             );
         }

@@ -1,0 +1,446 @@
+//! Derives problems and their remedies from a survey of the members.
+
+use crate::ctl::survey::{SIGNING_IN, Survey, Told};
+use crate::print::{human_bytes, human_limit};
+use quorate::api::proto::etcdserverpb::StatusResponse;
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// Entries that a member may be behind before that is reported.
+const LAG_MAX: u64 = 5_000;
+/// The highest acceptable fsync p99, in seconds.
+const SYNC_MAX: f64 = 0.05;
+/// Begins the Status error of a member whose own disk is full. That raises no alarm while the
+/// others form a quorum.
+const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
+/// Begins a series for a peer that the member refuses because the two started from different data.
+const MISMATCH: &str = "quorate_peer_initial_state_mismatch{Remote=\"";
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// Identifies the kind of problem for scripts. Unlike the texts, it does not change between
+    /// releases.
+    kind: &'static str,
+    pub problem: String,
+    pub remedy: String,
+}
+
+impl Finding {
+    pub fn new(
+        kind: &'static str,
+        problem: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Finding {
+        Finding { kind, problem: problem.into(), remedy: remedy.into() }
+    }
+
+    pub fn json(&self) -> serde_json::Value {
+        json!({ "kind": self.kind, "problem": self.problem, "remedy": self.remedy })
+    }
+}
+
+pub fn findings(survey: &Survey) -> Vec<Finding> {
+    // Members that cannot be reached from here may still reach each other.
+    let has_leader = statuses(survey).any(|(_, status)| status.leader != 0);
+    let mut found = mismatches(survey);
+    // A member that its peers refuse also looks cut off, which would be the wrong diagnosis.
+    let others = survey.endpoints.iter().filter(|told| !is_refused(told));
+    found.extend(others.filter_map(|told| reachability(told, has_leader)));
+    found.extend(membership(survey, has_leader));
+    found.extend(alarms(survey));
+    found.extend(resources(survey));
+    found
+}
+
+fn statuses(survey: &Survey) -> impl Iterator<Item = (&Told, &StatusResponse)> {
+    survey.endpoints.iter().filter_map(|told| Some((told, told.status.as_ref().ok()?)))
+}
+
+/// The peers whose initial state differs from this member's.
+fn mismatched_peers(told: &Told) -> impl Iterator<Item = u64> {
+    told.metrics.lines().filter_map(|line| {
+        u64::from_str_radix(line.strip_prefix(MISMATCH)?.strip_suffix("\"} 1")?, 16).ok()
+    })
+}
+
+/// Whether the member has no leader, and peers with another initial state.
+fn is_refused(told: &Told) -> bool {
+    told.sum("etcd_server_has_leader") == 0.0 && mismatched_peers(told).next().is_some()
+}
+
+/// The member's own description of its full disk, with the remedy.
+fn full_disk(told: &Told) -> Option<&str> {
+    told.status.as_ref().ok()?.errors.iter().find_map(|error| error.strip_prefix(DISK_FULL))
+}
+
+fn mismatches(survey: &Survey) -> Vec<Finding> {
+    let name = |id: u64| match survey.members.iter().find(|it| it.id == id && !it.name.is_empty()) {
+        Some(member) => format!("{id:x} ({})", member.name.escape_debug()),
+        None => format!("{id:x}"),
+    };
+    let (refused, led): (Vec<&Told>, Vec<&Told>) =
+        survey.endpoints.iter().partition(|told| is_refused(told));
+    let mut problems = Vec::new();
+    for told in &refused {
+        let peers: Vec<String> = mismatched_peers(told).map(name).collect();
+        let noun = if peers.len() == 1 { "member" } else { "members" };
+        problems.push(format!(
+            "{} started from different data than {noun} {}",
+            told.endpoint,
+            peers.join(", ")
+        ));
+    }
+    // A refused member has not published its client URLs, so often only its peers know of it.
+    for id in led.into_iter().flat_map(mismatched_peers).collect::<BTreeSet<u64>>() {
+        let own_series = format!("\netcd_server_id{{server_id=\"{id:x}\"}}");
+        if !refused.iter().any(|told| told.metrics.contains(&own_series)) {
+            problems.push(format!(
+                "member {} started from different data than the rest of the cluster",
+                name(id)
+            ));
+        }
+    }
+    let remedy = "the members were restored from different snapshots, or one started empty: stop \
+                  the one with the wrong data, move its data directory away, and restore it from \
+                  the same file and with the same flags as the others: docs/startup.md";
+    let finding = |problem| {
+        Finding::new("initial-state-mismatch", format!("initial state mismatch: {problem}"), remedy)
+    };
+    problems.into_iter().map(finding).collect()
+}
+
+/// Why an endpoint does not serve requests, if it does not.
+fn reachability(told: &Told, has_leader: bool) -> Option<Finding> {
+    let endpoint = &told.endpoint;
+    let cut_off = || {
+        Finding::new(
+            "disconnected",
+            format!("{endpoint} responds, but cannot reach a leader"),
+            "check that it and the other members can connect to each other's peer URLs; its log \
+             names the peers that it cannot reach",
+        )
+    };
+    let why = match &told.status {
+        Ok(status) => {
+            // Reads also time out on a member that has stopped replicating for lack of space.
+            let cannot_read =
+                !status.is_learner && told.read.is_none() && full_disk(told).is_none();
+            return (has_leader && (status.leader == 0 || cannot_read)).then(cut_off);
+        }
+        Err(why) => why,
+    };
+    let is_catching_up = told.metrics.contains("\nquorate_server_is_current 0");
+    let auth_errors =
+        ["user name is empty", "authentication failed", "permission denied", "auth token"];
+    Some(if auth_errors.iter().any(|text| why.contains(text)) {
+        Finding::new(
+            "access-denied",
+            format!("{endpoint} denied access: {why}"),
+            "authentication is enabled: pass valid credentials with --user",
+        )
+    } else if is_catching_up && has_leader && told.sum("etcd_server_has_leader") == 0.0 {
+        // The others have a quorum, so what it lacks is the connection to them.
+        cut_off()
+    } else if is_catching_up {
+        Finding::new(
+            "catching-up",
+            format!("{endpoint} is catching up, and serves no requests until it has"),
+            "catching up needs a quorum: start the other members (its /readyz shows what it waits \
+             for); if a majority is lost permanently: docs/recovery/majority.md",
+        )
+    } else if why.starts_with(SIGNING_IN) {
+        Finding::new(
+            "cannot-authenticate",
+            format!("{endpoint} is running, but cannot authenticate users without a quorum"),
+            "start the other members; if a majority is lost permanently: docs/recovery/majority.md",
+        )
+    } else if !told.metrics.is_empty() {
+        Finding::new(
+            "not-serving",
+            format!("{endpoint} is running, but does not serve requests: {why}"),
+            "check its /readyz and the end of its log",
+        )
+    } else {
+        Finding::new(
+            "unreachable",
+            format!("{endpoint} is unreachable: {why}"),
+            "check that its process is running and that this machine can connect to it, and read \
+             the end of its log",
+        )
+    })
+}
+
+fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let voters = survey.members.iter().filter(|member| !member.is_learner).count();
+    let down = voters.saturating_sub(statuses(survey).filter(|(_, it)| !it.is_learner).count());
+    // Restarting members, or recovering from the loss of a majority, does not resolve a mismatch.
+    let lacks_leader = !has_leader && !survey.endpoints.iter().any(is_refused);
+    if lacks_leader && down * 2 >= voters && voters > 0 {
+        found.push(Finding::new(
+            "no-quorum",
+            format!(
+                "{down} of {voters} voting members are unreachable: there is no quorum, so \
+                     writes fail"
+            ),
+            "start those members again; if they are lost permanently: docs/recovery/majority.md",
+        ));
+    }
+    let clusters: BTreeSet<u64> =
+        statuses(survey).filter_map(|(_, status)| Some(status.header?.cluster_id)).collect();
+    if clusters.len() > 1 {
+        let ids: Vec<String> = clusters.iter().map(|id| format!("{id:x}")).collect();
+        found.push(Finding::new(
+            "several-clusters",
+            format!("the endpoints belong to {} different clusters: {}", ids.len(), ids.join(", ")),
+            "check --endpoints; a member that was restored or bootstrapped with a different \
+             --initial-cluster forms its own cluster: move its data directory away and add it \
+             again",
+        ));
+    }
+    if lacks_leader && statuses(survey).next().is_some() {
+        found.push(Finding::new(
+            "no-leader",
+            "the cluster has no leader",
+            "a majority of the members must be running and able to connect to each other's peer \
+             URLs",
+        ));
+    }
+    let versions: BTreeSet<&str> = statuses(survey).map(|(_, it)| it.version.as_str()).collect();
+    if versions.len() > 1 {
+        found.push(Finding::new(
+            "mixed-versions",
+            format!("members run different versions: {}", Vec::from_iter(versions).join(", ")),
+            "this is expected during an upgrade; finish it soon",
+        ));
+    }
+    let mismatched: BTreeSet<u64> = survey.endpoints.iter().flat_map(mismatched_peers).collect();
+    for member in
+        survey.members.iter().filter(|it| it.name.is_empty() && !mismatched.contains(&it.id))
+    {
+        let urls = member.peer_ur_ls.join(",");
+        found.push(Finding::new(
+            "member-not-started",
+            format!("member {:x} ({urls}) was added and never started", member.id),
+            "start it with the settings that `member add` printed, or remove it with `member \
+             remove`",
+        ));
+    }
+    if voters > 0 && voters.is_multiple_of(2) {
+        found.push(Finding::new(
+            "even-voters",
+            format!("{voters} voting members tolerate no more failures than {}", voters - 1),
+            "add or remove a member, so that the number of voting members is odd",
+        ));
+    }
+    found
+}
+
+/// NOSPACE is raised for a full disk as well as for a quota, and the remedies differ.
+fn alarms(survey: &Survey) -> Vec<Finding> {
+    const QUOTA: &str = "delete keys (`du` shows the largest prefixes) or raise \
+                         --quota-backend-bytes, then run `compaction REVISION`, `defrag` and \
+                         `alarm disarm`";
+    const DISK: &str = "free space on the full disk; the alarm then clears by itself: \
+                        docs/disk-full.md";
+    let mut found = Vec::new();
+    let alarms: BTreeSet<(u64, &str)> = survey.endpoints.iter().flat_map(Told::alarms).collect();
+    for (id, alarm) in alarms {
+        let nospace = |cause: &str| {
+            format!("member {id:x} raised the NOSPACE alarm{cause}: writes are rejected")
+        };
+        let member = statuses(survey).find(|(told, _)| told.id() == id);
+        found.push(match member.map(|(told, _)| full_disk(told).is_some()) {
+            _ if alarm != "NOSPACE" => Finding::new(
+                "alarm-corrupt",
+                format!(
+                    "member {id:x} holds different data than the other members ({alarm} alarm)"
+                ),
+                "replace it: run `member remove`, empty its data directory, and run `member add`",
+            ),
+            Some(true) => Finding::new("alarm-nospace", nospace(" because its disk is full"), DISK),
+            Some(false) => {
+                Finding::new("alarm-nospace", nospace(" because it reached its quota"), QUOTA)
+            }
+            None => Finding::new(
+                "alarm-nospace",
+                nospace(""),
+                "its status is not available, so check both its free disk space and its quota: \
+                 docs/disk-full.md",
+            ),
+        });
+    }
+    let alarmed = |line: &str| {
+        let (name, count) =
+            line.strip_prefix("quorate_keyspace_alarms{keyspace=\"")?.split_once("\"} ")?;
+        (count != "0").then(|| name.to_string())
+    };
+    let alarmed: BTreeSet<String> =
+        survey.endpoints.iter().flat_map(|told| told.metrics.lines().filter_map(alarmed)).collect();
+    let for_nospace = match survey.endpoints.iter().any(|told| full_disk(told).is_some()) {
+        true => "free space on the full disk first",
+        false => "delete keys and compact, or raise its quota with `keyspace quota`",
+    };
+    found.extend(alarmed.into_iter().map(|keyspace| {
+        Finding::new(
+            "keyspace-alarm",
+            format!("keyspace {keyspace} has an active alarm"),
+            format!("`--keyspace={keyspace} alarm list` shows it; for NOSPACE, {for_nospace}"),
+        )
+    }));
+    found
+}
+
+fn resources(survey: &Survey) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let newest = statuses(survey).map(|(_, status)| status.raft_index).max().unwrap_or(0);
+    for (told, status) in statuses(survey) {
+        let endpoint = &told.endpoint;
+        if let Some(remedy) = full_disk(told) {
+            found.push(Finding::new("disk-full", format!("{endpoint} has a full disk"), remedy));
+        }
+        let [used, quota] = [status.db_size_in_use, status.db_size_quota].map(i64::unsigned_abs);
+        if quota > 0 && used > quota / 5 * 4 {
+            found.push(Finding::new(
+                "near-quota",
+                format!(
+                    "{endpoint} uses {} of its {} quota",
+                    human_bytes(used),
+                    human_limit(quota)
+                ),
+                "compact the history (--auto-compaction-retention automates this), or raise \
+                 --quota-backend-bytes",
+            ));
+        }
+        let behind = newest.saturating_sub(status.raft_applied_index);
+        if behind > LAG_MAX && full_disk(told).is_none() && !is_refused(told) {
+            found.push(Finding::new(
+                "lagging",
+                format!("{endpoint} is {behind} Raft entries behind"),
+                "check whether its disk, CPU or network is slower than those of the other members",
+            ));
+        }
+        if let Some(p99) = told.p99("etcd_disk_wal_fsync_duration_seconds", None)
+            && p99 > SYNC_MAX
+        {
+            found.push(Finding::new(
+                "slow-fsync",
+                format!("{endpoint} has a slow disk: WAL fsync p99 is up to {:.0} ms", p99 * 1e3),
+                "put the member's data directory or --wal-dir on a dedicated SSD",
+            ));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::api::proto::etcdserverpb as pb;
+    use std::time::Instant;
+
+    /// A healthy member of cluster 7, whose leader is member 1.
+    fn member(member_id: u64, change: impl FnOnce(&mut StatusResponse)) -> Told {
+        let header = Some(pb::ResponseHeader { cluster_id: 7, member_id, ..Default::default() });
+        let mut status = StatusResponse { header, leader: 1, ..Default::default() };
+        change(&mut status);
+        let (endpoint, metrics) = (format!("m{member_id}:1"), "etcd_server_has_leader 1\n".into());
+        Told { endpoint, status: Ok(status), read: Some(Default::default()), metrics }
+    }
+
+    fn failing(id: u64, error: &str, metrics: &str) -> Told {
+        Told {
+            endpoint: format!("m{id}:1"),
+            status: Err(error.into()),
+            read: None,
+            metrics: metrics.into(),
+        }
+    }
+
+    fn survey(endpoints: Vec<Told>) -> Survey {
+        let member = |id| pb::Member { id, name: format!("m{id}"), ..Default::default() };
+        Survey { at: Instant::now(), members: (1..=3).map(member).collect(), endpoints }
+    }
+
+    fn beside_a_healthy_member(other: Told) -> Vec<Finding> {
+        findings(&survey(vec![member(1, |_| {}), other]))
+    }
+
+    fn kinds(found: &[Finding]) -> Vec<&str> {
+        found.iter().map(|it| it.kind).collect()
+    }
+
+    #[test]
+    fn each_fault_of_a_member_is_one_finding() {
+        assert_eq!(beside_a_healthy_member(member(2, |_| {})), []);
+        let other_cluster = Some(pb::ResponseHeader { cluster_id: 8, ..Default::default() });
+        for (told, kind) in [
+            (Told { read: None, ..member(2, |_| {}) }, "disconnected"),
+            (failing(2, "etcdserver: user name is empty", ""), "access-denied"),
+            (
+                failing(2, &format!("{SIGNING_IN}context deadline exceeded"), ""),
+                "cannot-authenticate",
+            ),
+            (failing(2, "connection refused", ""), "unreachable"),
+            (member(2, |it| it.header = other_cluster), "several-clusters"),
+            (member(2, |it| (it.db_size_in_use, it.db_size_quota) = (9, 10)), "near-quota"),
+            (member(2, |it| it.errors.push(format!("{DISK_FULL}free some space"))), "disk-full"),
+        ] {
+            assert_eq!(kinds(&beside_a_healthy_member(told)), [kind]);
+        }
+    }
+
+    #[test]
+    fn membership_and_quorum_are_checked() {
+        let mut survey = survey(vec![member(1, |it| it.leader = 0)]);
+        survey.members.push(pb::Member { id: 4, ..Default::default() });
+        let found = findings(&survey);
+        assert_eq!(kinds(&found), ["no-quorum", "no-leader", "member-not-started", "even-voters"]);
+        assert!(found[0].problem.starts_with("3 of 4 voting members are unreachable"));
+    }
+
+    #[test]
+    fn a_full_disk_gets_no_quota_advice() {
+        let alarm = "memberID:2 alarm:NOSPACE ".to_string();
+        let keyspace_alarm = "quorate_keyspace_alarms{keyspace=\"shop\"} 1\n".to_string();
+        let with = |errors: Vec<String>| Told {
+            metrics: keyspace_alarm.clone(),
+            ..member(2, |it| it.errors = errors)
+        };
+        let at_quota = beside_a_healthy_member(with(vec![alarm.clone()]));
+        assert_eq!(kinds(&at_quota), ["alarm-nospace", "keyspace-alarm"]);
+        assert!(at_quota.iter().all(|it| it.remedy.contains("quota")), "{at_quota:?}");
+
+        // It has stopped replicating, so it lags and cannot read.
+        let full = Told { read: None, ..with(vec![alarm, format!("{DISK_FULL}free some space")]) };
+        let found = findings(&survey(vec![
+            member(1, |it| (it.raft_index, it.raft_applied_index) = (9_000, 9_000)),
+            full,
+        ]));
+        assert_eq!(kinds(&found), ["alarm-nospace", "keyspace-alarm", "disk-full"]);
+        assert!(!format!("{found:?}").contains("quota"), "{found:?}");
+    }
+
+    #[test]
+    fn an_initial_state_mismatch_is_reported_once_from_either_side() {
+        let majority = || {
+            let mut told = member(1, |_| {});
+            told.metrics += &format!("{MISMATCH}3\"}} 1\n");
+            told
+        };
+        let metrics = format!(
+            "\nquorate_server_is_current 0\netcd_server_id{{server_id=\"3\"}} \
+                     1\n{MISMATCH}1\"}} 1\n"
+        );
+        let refused = || failing(3, "context deadline exceeded", &metrics);
+        for (endpoints, text) in [
+            (vec![majority()], "member 3 (m3) started from different data than the rest"),
+            (vec![refused()], "m3:1 started from different data than member 1 (m1)"),
+            (vec![majority(), refused()], "m3:1 started from different data"),
+        ] {
+            let found = findings(&survey(endpoints));
+            assert_eq!(kinds(&found), ["initial-state-mismatch"]);
+            assert!(found[0].problem.contains(text), "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! `diagnose`: collects the state of all members, and prints each problem with its remedy.
+
+mod findings;
+
+use super::keyspaces::health::Unhealthy;
+use super::page::{Answer as _, Format};
+use super::survey::{Survey, Told};
+use super::{Ctl, Done, Failure, upgrade};
+use clap::Args;
+use findings::{Finding, findings};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
+use quorate::api::proto::quorate::{
+    KeyspaceState, KeyspaceStatusRequest, UpgradeStatusRequest, UpgradeStatusResponse,
+};
+use serde_json::json;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Long enough for an election to finish at the default timeouts.
+const ELECTION_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Args)]
+pub struct Diagnose {
+    /// Also write the findings, statuses and metrics to a gzip file for a bug report; it contains
+    /// no keys, values or passwords
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+}
+
+impl Diagnose {
+    pub async fn run(&self, ctl: &Ctl) -> Done {
+        let survey = ctl.survey().await;
+        let mut found = findings(&survey);
+        let mut keyspaces = unhealthy_keyspaces(ctl, &survey).await;
+        if keyspaces.has(KeyspaceState::NoLeader) {
+            tokio::time::sleep(ELECTION_WAIT).await;
+            keyspaces = unhealthy_keyspaces(ctl, &survey).await;
+        }
+        for (problem, remedy) in keyspaces.findings() {
+            found.push(Finding::new("keyspace-unhealthy", problem, remedy));
+        }
+        let versions = upgrade_status(ctl, &survey).await;
+        if versions.as_ref().is_some_and(upgrade::has_mixed_releases) {
+            found.push(Finding::new(
+                "mixed-releases",
+                "members run different releases",
+                "this is expected during an upgrade; finish it or roll back: docs/upgrade.md",
+            ));
+        }
+        let mut notes = Vec::from_iter(versions.as_ref().map(|status| {
+            format!("Releases: {}. {}", upgrade::releases(status), upgrade::summary(status))
+        }));
+        let unchecked =
+            survey.endpoints.iter().filter(|it| it.status.is_ok() && it.metrics.is_empty());
+        notes.extend(unchecked.map(|told| {
+            format!(
+                "{} serves no /metrics, so its disk latency and keyspace alarms were not checked.",
+                told.endpoint
+            )
+        }));
+        let members = survey.endpoints.len();
+        let text = text(members, &found, &notes);
+        if ctl.format == Format::Json {
+            let problems: Vec<_> = found.iter().map(Finding::json).collect();
+            let report = json!({
+                "healthy": found.is_empty(),
+                "members": members,
+                "cluster_version": versions.map(|status| status.cluster_version),
+                "problems": problems,
+                "notes": notes,
+            });
+            say!("{report}");
+        } else {
+            say!("{text}");
+        }
+        if let Some(file) = &self.report {
+            write_report(file, &text, &survey).map_err(|error| {
+                Failure::new(super::IO, format!("cannot write {}: {error}", file.display()))
+            })?;
+            if ctl.format != Format::Json {
+                say!("report written to {}", file.display());
+            }
+        }
+        if found.is_empty() { Ok(()) } else { Err(Failure::silent(1)) }
+    }
+}
+
+fn text(members: usize, found: &[Finding], notes: &[String]) -> String {
+    let mut lines: Vec<String> =
+        found.iter().map(|it| format!("* {}\n  {}", it.problem, it.remedy)).collect();
+    if found.is_empty() {
+        let noun = if members == 1 { "member" } else { "members" };
+        lines.push(format!("{members} {noun}, no problems found"));
+    }
+    [&lines, notes].concat().join("\n")
+}
+
+fn write_report(file: &Path, text: &str, survey: &Survey) -> std::io::Result<()> {
+    let mut out = GzEncoder::new(std::fs::File::create(file)?, Compression::default());
+    writeln!(out, "{text}")?;
+    for member in &survey.members {
+        writeln!(out, "{}", member.json())?;
+    }
+    for told in &survey.endpoints {
+        let status = told.status.as_ref().map_or_else(Clone::clone, |status| status.json());
+        write!(out, "\n== {}\n{status}\n{}", told.endpoint, told.metrics)?;
+    }
+    out.finish()?.sync_data()
+}
+
+/// From a member that has the Upgrade service: etcd and release 0.1 do not.
+async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusResponse> {
+    let mut serving: Vec<&Told> = survey.endpoints.iter().filter(|it| it.status.is_ok()).collect();
+    serving.sort_by_key(|told| told.read.is_none());
+    for told in serving {
+        if let Ok(channel) = ctl.connection.channel_now(&told.endpoint).await
+            && let Ok(status) = UpgradeClient::new(channel).status(UpgradeStatusRequest {}).await
+        {
+            return Some(status.into_inner());
+        }
+    }
+    None
+}
+
+/// Asks the best-connected member: one that is cut off would report every keyspace as lost.
+async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
+    let rank = |told: &&Told| {
+        // An older release answers neither the RPC nor with these metrics.
+        let reports_health = told.metrics.contains("\nquorate_keyspaces{");
+        let has_leader = told.read.is_some() || told.sum("etcd_server_has_leader") > 0.0;
+        let peers = told.sum("etcd_network_active_peers") as u64;
+        (has_leader, reports_health, peers, told.status.is_ok())
+    };
+    let Some(observer) = survey.endpoints.iter().max_by_key(rank) else {
+        return Unhealthy::default();
+    };
+    if observer.status.is_ok()
+        && let Ok(channel) = ctl.connection.channel_now(&observer.endpoint).await
+    {
+        let request = KeyspaceStatusRequest { name: String::new(), serializable: true };
+        if let Ok(status) = KeyspacesClient::new(channel).status(request).await {
+            return Unhealthy::from_status(status.get_ref());
+        }
+    }
+    // The RPC needs the root role, and a member that has caught up.
+    if observer.metrics.is_empty() {
+        return Unhealthy::default();
+    }
+    let page = ctl.connection.page(&observer.endpoint, "/metrics").await;
+    Unhealthy::from_metrics(page.as_ref().unwrap_or(&observer.metrics))
+}

@@ -1,0 +1,160 @@
+//! The output of the keyspace commands.
+//!
+//! Each has two forms. Scripts parse the released one, whose columns and values must not change.
+//! A terminal gets a table with headers, readable sizes, and words in place of `-`.
+
+use super::{ALL_REVISIONS, health};
+use crate::ctl::page::{Answer, Format, Forms, Page, Table};
+use crate::ctl::{Ctl, Done};
+use crate::print::{human_bytes, human_limit};
+use crate::terminal;
+use quorate::api::proto::quorate as pb;
+
+const UNKNOWN: &str = "unknown";
+
+fn is_for_people(ctl: &Ctl) -> bool {
+    terminal::is_output() && matches!(ctl.format, Format::Simple | Format::Table)
+}
+
+/// `keyspace list`, and the result of every command that changes a keyspace.
+pub fn keyspaces(ctl: &Ctl, reply: &dyn Answer, keyspaces: &[pb::Keyspace]) -> Done {
+    if !is_for_people(ctl) {
+        let names = ["NAME", "PHASE", "KEYS", "REVISION", "BYTES", "QUOTA", "CLUSTER ID", "LIMITS"];
+        return print(ctl, reply, &(&names, keyspaces.iter().map(released_row).collect()));
+    }
+    let names =
+        ["NAME", "STATE", "KEYS", "REVISION", "SIZE", "QUOTA", "REPLICAS", "CLUSTER ID", "LIMITS"];
+    print(ctl, reply, &(&names, keyspaces.iter().map(readable_row).collect()))
+}
+
+/// Keys, revision and size, or `missing` for each if no replica has reported them.
+fn figures(keyspace: &pb::Keyspace, size: fn(u64) -> String, missing: &str) -> [String; 3] {
+    match keyspace.revision {
+        0 => [missing; 3].map(String::from),
+        revision => [keyspace.keys.to_string(), revision.to_string(), size(keyspace.bytes)],
+    }
+}
+
+fn released_row(keyspace: &pb::Keyspace) -> Vec<String> {
+    let number = |bytes: u64| bytes.to_string();
+    let mut row = vec![keyspace.name.clone(), health::phase(keyspace)];
+    row.extend(figures(keyspace, number, "-"));
+    row.extend([
+        nonzero(keyspace.quota_bytes, number, "-"),
+        nonzero(keyspace.cluster_id, |id| format!("{id:016x}"), "-"),
+        or(limits(keyspace, number), "-"),
+    ]);
+    row
+}
+
+fn readable_row(keyspace: &pb::Keyspace) -> Vec<String> {
+    let mut row = vec![keyspace.name.clone(), health::phase(keyspace)];
+    row.extend(figures(keyspace, human_bytes, UNKNOWN));
+    row.extend(match keyspace.cluster_id {
+        // Only the name and the state were read, from /metrics.
+        0 => [UNKNOWN; 4].map(String::from),
+        id => [
+            nonzero(keyspace.quota_bytes, human_limit, "none"),
+            replicas(keyspace),
+            format!("{id:016x}"),
+            or(limits(keyspace, |bytes| human_limit(bytes).replace(' ', "")), "none"),
+        ],
+    });
+    row
+}
+
+fn replicas(keyspace: &pb::Keyspace) -> String {
+    let count = keyspace.placement.as_ref().map_or(0, |placement| placement.copies);
+    nonzero(count, |count| count.to_string(), "all")
+}
+
+/// The limits that are set, by the names of their flags.
+fn limits(keyspace: &pb::Keyspace, size: fn(u64) -> String) -> String {
+    let of = keyspace.limits.unwrap_or_default();
+    let count = |limit: Option<u64>| limit.map(|count| count.to_string());
+    let history = match (of.history_ms, of.history_revisions) {
+        (Some(ms), _) => Some(crate::duration::text(ms)),
+        (_, Some(ALL_REVISIONS..)) => Some("all".to_string()),
+        (_, count) => count.map(|count| format!("{count}revisions")),
+    };
+    let all = [
+        ("keys", count(of.keys)),
+        ("leases", count(of.leases)),
+        ("watchers", count(of.watchers)),
+        ("requests-per-second", count(of.requests_per_second)),
+        ("bytes-per-second", of.bytes_per_second.map(size)),
+        ("history", history),
+    ];
+    let set = all.into_iter().filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
+    set.collect::<Vec<_>>().join(" ")
+}
+
+/// `keyspace placement` and `keyspace place`.
+pub fn placement(ctl: &Ctl, reply: &pb::KeyspaceListResponse, members: &[pb::Site]) -> Done {
+    let (columns, [no_hosts, no_leader, no_move]) = match is_for_people(ctl) {
+        true => {
+            (["NAME", "REPLICAS", "MEMBERS", "LEADER", "MOVING TO", "REASON"], ["all", UNKNOWN, ""])
+        }
+        false => (["NAME", "COPIES", "ON", "LEADER", "MOVING TO", "WHY"], ["-"; 3]),
+    };
+    let names = |ids: &[u64]| {
+        let named = members.iter().filter(|member| ids.contains(&member.id));
+        named.map(|member| member.name.as_str()).collect::<Vec<_>>().join(" ")
+    };
+    let row = |keyspace: &pb::Keyspace| {
+        let placement = keyspace.placement.clone().unwrap_or_default();
+        vec![
+            keyspace.name.clone(),
+            replicas(keyspace),
+            or(names(&placement.homes), no_hosts),
+            or(names(&[keyspace.leader]), no_leader),
+            or(names(&placement.moving_to), no_move),
+            or(placement.reason, no_move),
+        ]
+    };
+    print(ctl, reply, &(&columns, reply.keyspaces.iter().map(row).collect()))
+}
+
+/// `keyspace members`, `zone` and `drain`.
+pub fn members(ctl: &Ctl, reply: &pb::SitesResponse) -> Done {
+    let [replicas, unreachable, no_zone, available] = match is_for_people(ctl) {
+        true => ["REPLICAS", "unreachable", "none", "available"],
+        false => ["COPIES", "away", "-", "-"],
+    };
+    let row = |member: &pb::Site| {
+        let states =
+            [(member.away, unreachable), (member.drained, "drained"), (member.full, "full")];
+        let states: Vec<&str> =
+            states.into_iter().filter_map(|(is, word)| is.then_some(word)).collect();
+        vec![
+            format!("{:x}", member.id),
+            member.name.clone(),
+            or(member.zone.clone(), no_zone),
+            member.copies.to_string(),
+            or(states.join(" "), available),
+        ]
+    };
+    let columns = ["ID", "NAME", "ZONE", replicas, "STATE"];
+    print(ctl, reply, &(&columns, reply.sites.iter().map(row).collect()))
+}
+
+fn or(text: String, if_empty: &str) -> String {
+    if text.is_empty() { if_empty.to_string() } else { text }
+}
+
+fn nonzero(number: u64, text: fn(u64) -> String, if_zero: &str) -> String {
+    if number == 0 { if_zero.to_string() } else { text(number) }
+}
+
+fn print(ctl: &Ctl, reply: &dyn Answer, table: &Table<'_>) -> Done {
+    let fields = |page: &mut Page| {
+        for (name, value) in table.1.iter().flat_map(|row| table.0.iter().zip(row)) {
+            page.field(name, value);
+        }
+    };
+    ctl.print(&Forms {
+        fields: Some(&fields),
+        table: Some(table),
+        ..Forms::of(reply, &|page| page.rows_or_table(table))
+    })
+}

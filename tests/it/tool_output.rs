@@ -1,0 +1,149 @@
+//! The tools' output on a terminal, in a pipe and as JSON, and the old names of renamed options.
+
+use crate::harness::{Cluster, Member, PATIENCE, tools};
+use crate::keyspaces::{ctl, ok, tool};
+use serde_json::{Value, json};
+use std::process::Command;
+use std::time::Instant;
+
+/// The cells of the table that a command prints on a terminal, headers first.
+fn on_terminal(member: &Member, args: &str) -> Vec<Vec<String>> {
+    let tool = tools().join("quoratectl");
+    let line = format!("{} --endpoints={} {args}", tool.display(), member.client());
+    let output = Command::new("script").args(["-qec", &line, "/dev/null"]).output();
+    cells(&String::from_utf8_lossy(&output.expect("util-linux has script").stdout))
+}
+
+fn cells(table: &str) -> Vec<Vec<String>> {
+    let rows = table.lines().filter_map(|line| line.trim().strip_prefix('|')?.strip_suffix('|'));
+    rows.map(|row| row.split('|').map(|cell| cell.trim().to_string()).collect()).collect()
+}
+
+fn run(member: &Member, line: &str) -> String {
+    ok(member, &line.split(' ').chain(["--command-timeout=60s"]).collect::<Vec<_>>())
+}
+
+fn parse(text: &str) -> Value {
+    text.parse().unwrap_or_else(|error| panic!("{error}: {text}"))
+}
+
+/// Repeats `read` until its result is accepted, and returns that result.
+#[track_caller]
+fn eventually<T: std::fmt::Debug>(read: impl Fn() -> T, is_accepted: impl Fn(&T) -> bool) -> T {
+    let begun = Instant::now();
+    loop {
+        let result = read();
+        if is_accepted(&result) {
+            return result;
+        }
+        assert!(begun.elapsed() < PATIENCE, "{result:?}");
+    }
+}
+
+#[test]
+fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
+    let mut cluster = Cluster::start("tables", 3, &[]);
+    let first = &cluster.members[0];
+    run(first, "keyspace create all");
+    run(first, "keyspace create shop --replicas=1 --quota=2GiB");
+    run(first, "keyspace place shop --members=m3");
+    run(first, "keyspace limit shop --bytes-per-second=20MB");
+    run(first, "--keyspace=shop put k v");
+
+    // Another member hosts it, and reports its figures.
+    let list = eventually(|| on_terminal(first, "keyspace list"), |list| list[2][2] == "1");
+    assert_eq!(list[0].join(","), "NAME,STATE,KEYS,REVISION,SIZE,QUOTA,REPLICAS,CLUSTER ID,LIMITS");
+    assert_eq!([&list[1][5], &list[1][6], &list[1][8]], ["none", "all", "none"]);
+    assert_eq!([&list[2][5], &list[2][6], &list[2][8]], ["2.0 GiB", "1", "bytes-per-second=20MB"]);
+    assert!(list[2][4].ends_with('B'), "{list:?}");
+    let placement = on_terminal(first, "keyspace placement");
+    assert_eq!(placement[0].join(","), "NAME,REPLICAS,MEMBERS,LEADER,MOVING TO,REASON");
+    assert_eq!([&placement[1][..3], &placement[2][..3]], [["all"; 3], ["shop", "1", "m3"]]);
+
+    let piped = run(first, "keyspace list shop");
+    let piped: Vec<&str> = piped.trim().split(", ").collect();
+    assert_eq!((piped.len(), piped[5], piped[7]), (8, "2147483648", "bytes-per-second=20000000"));
+    assert!(run(first, "keyspace placement all").starts_with("all, all, -, "));
+    let headers = |line: &str| cells(&run(first, line))[0].join(",");
+    assert_eq!(headers("keyspace members -w table"), "ID,NAME,ZONE,COPIES,STATE");
+    assert_eq!(headers("keyspace placement -w table"), "NAME,COPIES,ON,LEADER,MOVING TO,WHY");
+
+    cluster.members[2].kill();
+    let first = &cluster.members[0];
+    let is_lost = |list: &Vec<Vec<String>>| list.get(2).is_some_and(|row| row[1] == "no-replicas");
+    let list = eventually(|| on_terminal(first, "keyspace list"), is_lost);
+    assert_eq!(list[2][2..5], ["unknown"; 3]);
+    let is_down = |rows: &Vec<Vec<String>>| rows.get(3).is_some_and(|row| row[4] == "unreachable");
+    let members = eventually(|| on_terminal(first, "keyspace members"), is_down);
+    assert_eq!(members[0].join(","), "ID,NAME,ZONE,REPLICAS,STATE");
+    assert!(run(first, "keyspace list shop").starts_with("shop, no-replicas, -, -, -, "));
+}
+
+#[test]
+fn old_names_still_work_and_help_shows_only_the_new_ones() {
+    let cluster = Cluster::start("old-names", 1, &[]);
+    let member = &cluster.members[0];
+    run(member, "keyspace create a --copies 1");
+    run(member, "keyspace clone a b --copies=1");
+    assert!(run(member, "keyspace place a --on m1").starts_with("a, 1, m1, "));
+    assert!(run(member, "keyspace place a --copies=1").starts_with("a, 1, m1, "));
+    assert!(run(member, "keyspace where b").starts_with("b, 1, m1, "));
+    for line in ["keyspace create c --owner", "keyspace create d --enable-auth"] {
+        assert!(run(member, line).contains("ETCDCTL_USER=root"), "{line}");
+    }
+    for (command, new, old) in [
+        ("create", "--replicas", "--copies"),
+        ("create", "--enable-auth", "--owner"),
+        ("restore", "--replicas", "--copies"),
+        ("place", "--members", "--on"),
+        ("--help", "placement", "where"),
+    ] {
+        let help = tool("quoratectl", &["keyspace", command, "--help"]).stdout;
+        assert!(help.contains(new) && !help.contains(old), "{help}");
+    }
+}
+
+#[test]
+fn top_diagnose_and_history_print_json() {
+    let cluster = Cluster::start("json-reports", 1, &[]);
+    let member = &cluster.members[0];
+    for line in ["put a old", "put a kept", "put b other", "del a", "compaction 4"] {
+        run(member, line);
+    }
+    let kept = json!({"key": "YQ==", "create_revision": 2, "mod_revision": 3, "version": 2, "value": "a2VwdA=="});
+    let deleted = json!({"key": "YQ==", "mod_revision": 5});
+    let events = json!([{"type": "PUT", "kv": kept}, {"type": "DELETE", "kv": deleted}]);
+    assert_eq!(
+        parse(&run(member, "history a -w json")),
+        json!({"key": "YQ==", "compact_revision": 4, "events": events})
+    );
+
+    let top = &parse(&run(member, "top --once --interval=10ms -w json"))["members"][0];
+    assert_eq!([&top["name"], &top["role"]], ["m1", "leader"]);
+    assert_eq!((&top["quota_bytes"], &top["puts_per_second"]), (&json!(2u64 << 30), &json!(0.0)));
+
+    run(member, "member add new --learner --peer-urls=http://127.0.0.1:1");
+    let report = cluster.dir.path().join("report.gz");
+    let ran = ctl(member, &["diagnose", "-w", "json", "--report", &report.display().to_string()]);
+    let diagnosis = parse(&ran.stdout);
+    assert_eq!((ran.code, &diagnosis["healthy"], report.exists()), (1, &json!(false), true));
+    let problems = diagnosis["problems"].as_array().expect("a list");
+    assert!(problems.iter().any(|it| it["kind"] == "member-not-started"), "{diagnosis}");
+
+    for command in [&["top"][..], &["diagnose"], &["history", "a"], &["du"]] {
+        ctl(member, &[command, &["-w", "fields"]].concat()).fails("fields not supported");
+    }
+}
+
+#[test]
+fn the_table_of_upgrade_status_has_the_cluster_version() {
+    let cluster = Cluster::start("upgrade-table", 1, &[]);
+    let member = &cluster.members[0];
+    run(member, "upgrade finalize");
+    let version = &parse(&run(member, "upgrade status -w json"))["cluster_version"];
+    let table = cells(&run(member, "upgrade status -w table"));
+    assert_eq!(
+        [&table[0][6], &table[1][6]],
+        ["CLUSTER VERSION", &format!("{version} (finalized)")]
+    );
+}
