@@ -4,18 +4,18 @@
 pub struct KeyValue {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Revision of the put that began this life of the key.
+    /// The revision at which the key was created. Deleting the key and writing it again resets it.
     #[prost(int64, tag = "2")]
     pub create_revision: i64,
-    /// Revision of the put that wrote this version.
+    /// The revision of the put that wrote this version.
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
-    /// Puts in this life of the key, this one included: the first has 1.
+    /// The number of puts since the key was created, starting at 1.
     #[prost(int64, tag = "4")]
     pub version: i64,
     #[prost(bytes = "bytes", tag = "5")]
     pub value: ::prost::bytes::Bytes,
-    /// The lease the key hangs on; 0 is none.
+    /// The ID of the key's lease, or 0 if it has none.
     #[prost(int64, tag = "6")]
     pub lease: i64,
 }
@@ -29,15 +29,15 @@ impl ::prost::Name for KeyValue {
         "/mvccpb.KeyValue".into()
     }
 }
-/// One change, as a watcher is told of it.
+/// One change to a key, as delivered to a watcher.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Event {
     #[prost(enumeration = "event::EventType", tag = "1")]
     pub r#type: i32,
-    /// A put carries the whole pair; a delete only its key and mod_revision.
+    /// For a put, the new key-value pair. For a delete, only key and mod_revision are set.
     #[prost(message, optional, tag = "2")]
     pub kv: ::core::option::Option<KeyValue>,
-    /// The pair before the change, when it was asked for and still exists.
+    /// The key-value pair before the change, if the watcher requested it and it has not been compacted.
     #[prost(message, optional, tag = "3")]
     pub prev_kv: ::core::option::Option<KeyValue>,
 }

@@ -35,7 +35,7 @@ impl ::prost::Name for CampaignResponse {
         "/v3electionpb.CampaignResponse".into()
     }
 }
-/// Proof of leadership: the key, and the revision that made it.
+/// Identifies one period of leadership by the leader's key and that key's create revision.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaderKey {
     #[prost(bytes = "bytes", tag = "1")]

@@ -3,7 +3,7 @@
 pub struct LockRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
-    /// The lock is lost with this lease; 0 lets the server grant one.
+    /// The lock is released when this lease expires or is revoked. With 0, the server grants a lease.
     #[prost(int64, tag = "2")]
     pub lease: i64,
 }
@@ -21,7 +21,7 @@ impl ::prost::Name for LockRequest {
 pub struct LockResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
-    /// The key that stands for the lock while it is held.
+    /// This key exists for as long as the caller holds the lock. Pass it to Unlock.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
 }

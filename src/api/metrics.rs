@@ -62,7 +62,7 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
         ),
         (
             "quorate_watch_buffer_bytes",
-            "What waits to be sent on watch streams.",
+            "Bytes of events that are buffered for sending to watchers of the default keyspace.",
             watches.buffered_bytes,
         ),
     ] {
@@ -75,14 +75,14 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
         watches.events_sent,
     );
     let name = "quorate_replicas_catching_up";
-    page.family(name, Type::Gauge, "Replicas that serve no clients until they have caught up.");
+    page.family(name, Type::Gauge, "Number of replicas on this member that refuse requests until they have caught up, by cause: unclean_shutdown or new_replica.");
     for cause in Cause::ALL {
         page.value(name, &[("cause", cause.label())], node.replicas_catching_up(cause));
     }
     page.one(
         "quorate_server_is_current",
         Type::Gauge,
-        "Whether this member has caught up since its start. While it is 0, no keyspace is served.",
+        "1 once this member has caught up with the cluster after starting. While it is 0, the member serves no keyspace.",
         u64::from(node.is_current()),
     );
     node.metrics(page);
@@ -98,21 +98,27 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         placements(page, node);
         super::upgrade::metrics(page, node);
         let name = "quorate_member_is_learner";
-        page.family(name, Type::Gauge, "Whether a member, this one or a peer, has no vote.");
+        page.family(
+            name,
+            Type::Gauge,
+            "1 if the member whose ID is in the Remote label is a learner, 0 if it votes.",
+        );
         for member in root.members.values() {
             page.value(name, &[("Remote", &member.id.to_string())], u64::from(member.is_learner));
         }
         let (unfolded, folds) = node.folding();
-        page.one(
+        page.renamed(
             "quorate_keyspaces_unfolded",
+            "quorate_keyspaces_in_memory",
             Type::Gauge,
-            "Keyspaces that are in memory.",
-            unfolded,
+            "Number of keyspaces in this member's memory, including the default keyspace.",
+            unfolded as u64,
         );
-        page.one(
+        page.renamed(
             "quorate_keyspace_folds_total",
+            "quorate_keyspace_evictions_total",
             Type::Counter,
-            "How often one has left it.",
+            "Number of times that this member evicted an idle keyspace from memory.",
             folds,
         );
     }
@@ -128,17 +134,31 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     rows.truncate(KEYSPACES_TOLD_MAX);
     type Tells = fn(&KeyspaceInfo, &Figures) -> u64;
     let families: [(&str, &str, Tells); 9] = [
-        ("bytes", "What the keyspace takes of this member's store.", |_, here| here.bytes),
-        ("quota_bytes", "What it may take; 0 is as much as there is.", |info, _| info.quota_bytes),
-        ("keys", "Its keys.", |_, here| here.keys),
-        ("revision", "Its newest revision.", |_, here| here.revision.unsigned_abs()),
-        ("watchers", "Who watches it here.", |_, here| here.watchers),
-        ("alarms", "Its active alarms.", |_, here| here.alarms),
-        ("refused_total", "Requests refused here for its limits.", |_, here| here.refused),
-        ("has_leader", "Whether it has a leader.", |_, here| u64::from(!here.leader.is_none())),
-        ("is_suspended", "Whether its clients are refused.", |info, _| {
-            u64::from(info.phase != Phase::Serving)
+        ("bytes", "Bytes that the keyspace uses in this member's store.", |_, here| here.bytes),
+        ("quota_bytes", "Storage quota of the keyspace in bytes; 0 if it has none.", |info, _| {
+            info.quota_bytes
         }),
+        ("keys", "Number of keys in the keyspace.", |_, here| here.keys),
+        ("revision", "Current revision of the keyspace on this member.", |_, here| {
+            here.revision.unsigned_abs()
+        }),
+        ("watchers", "Number of the keyspace's watchers on this member.", |_, here| here.watchers),
+        ("alarms", "Number of active alarms in the keyspace.", |_, here| here.alarms),
+        (
+            "refused_total",
+            "Number of requests that this member refused because of the keyspace's limits.",
+            |_, here| here.refused,
+        ),
+        (
+            "has_leader",
+            "1 if this member knows a leader of the keyspace, otherwise 0.",
+            |_, here| u64::from(!here.leader.is_none()),
+        ),
+        (
+            "is_suspended",
+            "1 if the keyspace refuses clients because it is suspended, deleted or being restored.",
+            |info, _| u64::from(info.phase != Phase::Serving),
+        ),
     ];
     for (name, help, tells) in families {
         let name = format!("quorate_keyspace_{name}");
@@ -159,13 +179,19 @@ fn placements(page: &mut Page, node: &NodeHandle) {
     let placed = || root.catalogue.placements().map(|(_, it)| it);
     let short = placed().filter(|it| (it.homes.intersection(&up).count() as u64) < it.copies);
     let moving = placed().filter(|it| it.is_moving());
-    for (name, help, count) in [
-        ("quorate_keyspaces_moving", "Keyspaces on their way to other members.", moving.count()),
-        ("quorate_keyspaces_short_of_copies", "Those with too few copies in reach.", short.count()),
-    ] {
-        page.family(name, Type::Gauge, help);
-        page.value(name, &[], count as u64);
-    }
+    page.one(
+        "quorate_keyspaces_moving",
+        Type::Gauge,
+        "Number of keyspaces whose replicas are being moved between members.",
+        moving.count(),
+    );
+    page.renamed(
+        "quorate_keyspaces_short_of_copies",
+        "quorate_keyspaces_missing_replicas",
+        Type::Gauge,
+        "Number of keyspaces that have a replication factor and fewer reachable replicas than that.",
+        short.count() as u64,
+    );
 }
 
 fn member(page: &mut Page, now: &MemberStatus, alarms: Vec<(NodeId, AlarmKind)>) {
@@ -241,16 +267,21 @@ fn member(page: &mut Page, now: &MemberStatus, alarms: Vec<(NodeId, AlarmKind)>)
     ] {
         page.one(name, kind, help, value);
     }
-    for (name, label, value) in [
-        ("etcd_server_id", "server_id", id.as_str()),
-        ("etcd_server_version", "server_version", ETCD_VERSION),
-        ("etcd_cluster_version", "cluster_version", API_VERSION),
+    for (name, label, meaning, value) in [
+        ("etcd_server_id", "server_id", "this member's ID in hexadecimal", id.as_str()),
+        (
+            "etcd_server_version",
+            "server_version",
+            "the etcd version that clients see",
+            ETCD_VERSION,
+        ),
+        ("etcd_cluster_version", "cluster_version", "the etcd API version", API_VERSION),
     ] {
-        page.family(name, Type::Gauge, "Which one it is: 1 for the label's value.");
+        page.family(name, Type::Gauge, &format!("Always 1. The label holds {meaning}."));
         page.value(name, &[(label, value)], 1);
     }
     let name = "etcd_debugging_server_alarms";
-    page.family(name, Type::Gauge, "Alarms that are raised: 1 for each.");
+    page.family(name, Type::Gauge, "1 for each active alarm in the default keyspace.");
     for (member, kind) in alarms {
         let member = member.to_string();
         page.value(name, &[("alarm_type", kind.name()), ("server_id", &member)], 1);
@@ -310,7 +341,7 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
     page.one(
         "etcd_server_learner_promote_successes",
         Type::Counter,
-        "The total number of successful learner promotions while this member is asked.",
+        "The total number of successful learner promotions requested through this member.",
         answered("/etcdserverpb.Cluster/MemberPromote"),
     );
     let bytes = |of: fn(&Counters) -> &AtomicU64| -> u64 {
@@ -331,19 +362,19 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
     page.one(
         "quorate_answer_bytes_unsent",
         Type::Gauge,
-        "Bytes of large answers that their clients have not taken yet.",
+        "Bytes of large responses that clients have not read yet.",
         bytes(|c| &c.bytes_unsent),
     );
     page.one(
         "quorate_requests_open",
         Type::Gauge,
-        "Requests under way, streams included.",
+        "Number of client requests in flight, including open streams.",
         bytes(|c| &c.requests_open),
     );
     page.one(
         "quorate_request_bytes_unfinished",
         Type::Gauge,
-        "Bytes of requests that have not come whole yet.",
+        "Bytes buffered for requests that have been received only in part.",
         bytes(|c| &c.bytes_unfinished),
     );
 }

@@ -5,6 +5,7 @@ use crate::keyspaces::ok;
 use crate::placement::health::create_on;
 use crate::web::Web;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorate::types::version::ClusterVersion;
 use quorate_requires::requires;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -85,11 +86,11 @@ impl Browser {
         until(selector, || self.run(script, &[selector, value]) == true);
     }
     fn log_in(&self, name: &str, password: &str) {
-        self.click("Sign in");
+        self.click("Log in");
         self.fill("input[name=name]", name);
         self.fill("input[name=password]", password);
         self.run("document.querySelector('form.sign-in button').click()", &[]);
-        self.shows(&[&format!("{name} Sign out")]);
+        self.shows(&[&format!("{name} Log out")]);
     }
     /// Saves a snapshot from the backups tab, and returns the file that the page offers for download.
     fn download_snapshot(&self) -> String {
@@ -140,10 +141,15 @@ fn a_cluster_in_a_browser() {
     let member = cluster.members[0].client();
     let console = format!("http://{member}/console");
     browser.go(&console);
-    browser.shows(&["All is well", "leader", "follower", "Requests a second"]);
+    browser.shows(&["Healthy", "leader", "follower", "Requests per second"]);
+    browser.shows(&[
+        env!("CARGO_PKG_VERSION"),
+        &format!("cluster version {}", ClusterVersion::LATEST.0),
+    ]);
     let away = cluster.members[2].name.clone();
     cluster.members[2].kill();
-    browser.shows(&["1 to look at", &format!("{away} is away")]);
+    let row = format!("\tunreachable\t{}", env!("CARGO_PKG_VERSION"));
+    browser.shows(&["1 problem", &format!("{away} is unreachable"), &row]);
     cluster.members[2].start();
 
     // Keys: as folders, with their history, changed only if nobody else has changed them.
@@ -164,13 +170,13 @@ fn a_cluster_in_a_browser() {
     browser.fill(".key textarea", "mine");
     run(&["put", "app/one/b", "theirs"]);
     browser.click("Save");
-    browser.shows(&["changed meanwhile", "theirs"]);
-    browser.click("Save mine");
+    browser.shows(&["Another client has modified", "theirs"]);
+    browser.click("Overwrite");
     browser.shows(&["version\n4"]);
     assert_eq!(ctl.run(&["get", "app/one/b", "--print-value-only"]).stdout, "mine\n");
     browser.click("Delete");
-    browser.click("Really delete it?");
-    browser.shows(&["There is no such key any more"]);
+    browser.click("Delete this key?");
+    browser.shows(&["This key no longer exists"]);
 
     // With users, each sees what is his.
     for args in [
@@ -187,7 +193,7 @@ fn a_cluster_in_a_browser() {
     browser.go(&format!("{console}#keys"));
     browser.run("location.reload()", &[]);
     browser.shows(&["user name is empty"]);
-    browser.click("Sign in");
+    browser.click("Log in");
     browser.fill("input[name=name]", "eve");
     browser.fill("input[name=password]", "wrong");
     browser.run("document.querySelector('form.sign-in button').click()", &[]);
@@ -196,12 +202,12 @@ fn a_cluster_in_a_browser() {
     browser.run("document.querySelector('form.sign-in button').click()", &[]);
     browser.shows(&["eve", "permission denied"]);
     browser.click("users");
-    browser.shows(&["reader", "read app/…"]);
+    browser.shows(&["reader", "read prefix app/"]);
     browser.go(&format!("{console}#keys/app%2F"));
     browser.shows(&["two"]);
     browser.click("New key");
     browser.fill(".new textarea", "x");
-    browser.click("Put");
+    browser.click("Create");
     browser.shows(&["permission denied"]);
 }
 
@@ -239,7 +245,7 @@ fn unhealthy_keyspaces_are_named() {
     browser.shows(&[
         "keyspace staging has no reachable replica",
         "keyspace shop has no quorum",
-        "m3 is away",
+        "m3 is unreachable",
     ]);
     browser.screenshot("cluster");
     browser.click("backups");
@@ -256,7 +262,7 @@ fn unhealthy_keyspaces_are_named() {
     browser.run("location.reload()", &[]);
     browser.shows(&[
         "this member is catching up",
-        "reaches 0 of 2",
+        "connected to 0 of 2",
         "keyspace billing has no quorum",
     ]);
     browser.screenshot("catching-up");
@@ -285,7 +291,7 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     browser.click("New key");
     browser.fill(".new input", "added");
     browser.fill(".new textarea", "in the console");
-    browser.click("Put");
+    browser.click("Create");
     browser.click("added");
     browser.shows(&["History", "in the console"]);
     browser.screenshot("keys");
@@ -332,12 +338,12 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     browser.click("shop");
     browser.shows(&["key-of-shop"]);
     // The cluster's root cannot read a tenant's keys in the console, but can export them.
-    browser.click("Sign out");
+    browser.click("Log out");
     browser.shows(&["user name is empty"]);
     browser.click("backups");
     assert!(is_shop_alone(&browser.download_snapshot()));
     browser.fill("select[name=keyspace]", "default");
-    browser.shows(&["root Sign out"]);
+    browser.shows(&["root Log out"]);
     assert!(browser.download_snapshot().contains("key-of-default"));
 }
 

@@ -7,6 +7,7 @@
     reason = "the product tests run real processes on real files and sockets"
 )]
 
+mod api_reference_pages;
 mod attacks;
 mod auth;
 mod bad_input;

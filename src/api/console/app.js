@@ -34,11 +34,11 @@ function SignIn({ done, scope, ...props }) {
     }
   };
   return html`<form class="card sign-in" onSubmit=${send}>
-    <h2>Sign in${scope && ` to keyspace ${scope}`}</h2>
+    <h2>Log in${scope && ` to keyspace ${scope}`}</h2>
     <label>User <input name="name" required autofocus autocomplete="username" /></label>
     <label>Password <input name="password" type="password" autocomplete="current-password" /></label>
     ${why && html`<p class="bad">${why}</p>`}
-    <p><button>Sign in</button> <button type="button" class="quiet" onClick=${done}>Cancel</button></p>
+    <p><button>Log in</button> <button type="button" class="quiet" onClick=${done}>Cancel</button></p>
   </form>`;
 }
 
@@ -61,7 +61,7 @@ function App() {
   const Room = ROOMS[room];
   // Whoever has to sign in, or whose time is over.
   const isStranger = trouble instanceof Refused;
-  const verdict = isStranger ? ['', 'Sign in to see'] : trouble ? ['bad', trouble.isRunning ? 'Not serving' : 'No answer'] : !now || !health ? ['', 'Asking'] : wrong.length ? ['bad', `${wrong.length} to look at`] : ['good', 'All is well'];
+  const verdict = isStranger ? ['', 'Login required'] : trouble ? ['bad', trouble.isRunning ? 'Not serving' : 'Unreachable'] : !now || !health ? ['', 'Loading'] : wrong.length ? ['bad', `${wrong.length} ${wrong.length === 1 ? 'problem' : 'problems'}`] : ['good', 'Healthy'];
   return html`
     <header>
       <a class="name" href="#cluster">Quorate</a>
@@ -69,11 +69,11 @@ function App() {
       <nav>${Object.keys(ROOMS).map((name) => html`<a href="#${name}" aria-current=${name === room ? 'page' : undefined}>${name}</a>`)}</nav>
       ${!isClusterTab && html`<${Selector} health=${health} />`}
       <span class="who">${user(scope)
-        ? html`${user(scope)} <button class="quiet" onClick=${() => (signOut(scope), again())}>Sign out</button>`
-        : html`<button class="quiet" onClick=${() => setSignsIn(true)}>Sign in</button>`}</span>
+        ? html`${user(scope)} <button class="quiet" onClick=${() => (signOut(scope), again())}>Log out</button>`
+        : html`<button class="quiet" onClick=${() => setSignsIn(true)}>Log in</button>`}</span>
     </header>
     <main>
-      ${trouble && !isStranger && html`<p class="card bad" role="alert">This member does not ${trouble.isRunning ? 'serve' : 'answer'}: ${trouble.message}</p>`}
+      ${trouble && !isStranger && html`<p class="card bad" role="alert">This member is ${trouble.isRunning ? 'running but not serving requests' : 'unreachable'}: ${trouble.message}</p>`}
       ${(signsIn || (isStranger && !scope)) && html`<${SignIn} key=${`sign-in ${scope}`} scope=${scope} why=${isStranger && !scope ? trouble.message : ''} done=${() => (setSignsIn(false), scope || setTrouble(null))} />`}
       <${Room} key=${`${room} ${scope}`} now=${now} health=${health} wrong=${wrong} rest=${rest} who=${user(scope)} />
     </main>`;

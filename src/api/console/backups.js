@@ -37,7 +37,7 @@ export function Backups({ now, health, who }) {
       setDone({ got, all });
     }
     // Pages, and a checksum at their end.
-    if (got !== all || got % 512 !== 32) throw new Error('the member stopped before the end: try again');
+    if (got !== all || got % 512 !== 32) throw new Error('The download ended before the snapshot was complete. Try again.');
     const link = document.createElement('a');
     link.href = URL.createObjectURL(new Blob(parts));
     link.download = `quorate-${name && `${name}-`}${new Date().toISOString().slice(0, 19).replaceAll(':', '')}${lacks && '-incomplete'}.db`;
@@ -46,15 +46,16 @@ export function Backups({ now, health, who }) {
     setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
   };
   return html`<section class="card"><h2>Save a snapshot</h2>
-      <p>${name ? `The keys, leases, users and roles of keyspace ${name} alone` : `Every keyspace with its keys, leases, users and roles as they are now${now ? ` (the default keyspace is at revision ${now.own.revision})` : ''}`}. etcd's tools take the file as well.</p>
+      <p>${name ? `The snapshot contains the keys, leases, users and roles of keyspace ${name} only` : `The snapshot contains the current keys, leases, users and roles of every keyspace${now ? ` (the default keyspace is at revision ${now.own.revision})` : ''}`}. etcd's tools can ${name ? 'also restore it' : 'restore the default keyspace from it'}.</p>
       <p><${Act} label="Save a snapshot" run=${save} /></p>
       ${done && html`<p><progress value=${done.got} max=${done.all}></progress> ${size(done.got)} of ${size(done.all)}</p>`}
       ${missing && html`<p class="bad" role="alert">The snapshot is incomplete: it lacks ${missing}, which could not be reached.${' '}
-        Restoring it needs <code>--allow-incomplete</code>.</p>`}</section>
-    <section class="card"><h2>Go back to one</h2>${name
-      ? html`<p>As a new keyspace, while the cluster runs:</p><${Command}>quorate ctl keyspace restore NEW-NAME FILE<//>`
-      : html`<p>On each member's machine, while it is stopped:</p>
+        Restoring it requires <code>--allow-incomplete</code>.</p>`}</section>
+    <section class="card"><h2>Restore a snapshot</h2>${name
+      ? html`<p>Restore it as a new keyspace while the cluster is running:</p><${Command}>quorate ctl keyspace restore NEW-NAME FILE<//>`
+      : html`<p>Stop all members, then run this on each member's host with a new data directory:</p>
       <${Command}>quorate utl snapshot restore FILE --name NAME --data-dir DIR --initial-cluster ...<//>`}</section>
-    <section class="card"><h2>Every revision, all the time</h2>
+    <section class="card"><h2>Continuous backup</h2>
+      <p>For point-in-time restores, copy every revision to a directory or an object store:</p>
       <${Command}>quorate utl backup run DIRECTORY --endpoints ...<//></section>`;
 }

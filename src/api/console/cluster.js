@@ -23,7 +23,7 @@ function Plot({ title, of }) {
     const width = () => element.current.clientWidth;
     const series = members.map(({ name }, at) => ({ label: name, stroke: COLOURS[at % COLOURS.length], width: 2, spanGaps: false }));
     const options = {
-      width: width(), height: HEIGHT, series: [{ label: 'at', value: (_, at) => clock(at) }, ...series], axes: [times, { ...axis, size: 56 }],
+      width: width(), height: HEIGHT, series: [{ label: 'time', value: (_, at) => clock(at) }, ...series], axes: [times, { ...axis, size: 56 }],
       scales: { y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } }, cursor: { drag: { x: false, y: false } },
     };
     drawn.current = new uPlot(options, [[], ...members.map(() => [])], element.current);
@@ -47,38 +47,39 @@ function Member({ member, newest, leader }) {
   const role = member.learner ? 'learner' : member.leads ? 'leader' : member.answers ? 'follower' : '';
   if (!member.answers) {
     return html`<tr><th>${member.name}<small>${hex(member.id)}</small></th>
-      <td colspan="8" class=${member.active && !member.isRunning ? '' : 'bad'} title=${member.why}>${member.isRunning ? 'running, but not serving' : member.active ? 'up, not reached from here' : 'away'}</td></tr>`;
+      <td colspan="6" class=${member.active && !member.isRunning ? '' : 'bad'} title=${member.why}>${member.isRunning ? 'running but not serving requests' : member.active ? 'connected to its peers, but unreachable from this browser' : 'unreachable'}</td>
+      <td colspan="2" data-name="release" title="as of its last connection">${member.release ?? 'unknown'}</td></tr>`;
   }
   const [used, quota] = [Number(status.dbSizeInUse ?? 0), Number(status.dbSizeQuota ?? 0)];
   return html`<tr>
     <th>${member.name}<small>${hex(member.id)}</small></th>
     <td data-name="role">${role}</td>
     <td data-name="term">${status.raftTerm}</td>
-    <td data-name="entries behind">${count(member.lag)}</td>
-    <td data-name="store">${size(used)}${quota > 0 && html` of ${size(quota)} <meter value=${used} max=${quota} high=${quota * 0.8} optimum="0"></meter>`}</td>
+    <td data-name="lag (entries)">${count(member.lag)}</td>
+    <td data-name="DB size in use">${size(used)}${quota > 0 && html` of ${size(quota)} <meter value=${used} max=${quota} high=${quota * 0.8} optimum="0"></meter>`}</td>
     <td data-name="requests">${member.requests === null ? '' : `${count(Math.round(member.requests))}/s`}</td>
-    <td data-name="sync">${member.syncMs === null ? '' : `${member.syncMs.toPrecision(2)} ms`}</td>
+    <td data-name="fsync p99">${member.syncMs === null ? 'no writes' : `${count(member.syncMs)} ms`}</td>
     <td data-name="release" title="etcd API ${status.version}">${member.release ?? 'unknown'}</td>
-    <td>${!member.leads && !member.learner && leader && html`<${Act} quiet label="Let it lead" sure="Really let ${member.name} lead?"
+    <td>${!member.leads && !member.learner && leader && html`<${Act} quiet label="Make leader" sure="Transfer leadership to ${member.name}?"
       run=${() => askCluster('maintenance/transfer-leadership', { targetID: member.id }, leader.base)} />`}</td>
   </tr>`;
 }
 
 export function Cluster({ now, wrong }) {
-  const problems = wrong.length > 0 && html`<section class="card wrong"><h2>To look at</h2><ul>${wrong.map(([what, help, alarm]) => html`<li>
+  const problems = wrong.length > 0 && html`<section class="card wrong"><h2>Problems</h2><ul>${wrong.map(([what, help, alarm]) => html`<li>
       <strong>${what}</strong>: ${help}.
-      ${alarm && html` <${Act} label="Disarm" run=${() => askCluster('maintenance/alarm', { action: 'DEACTIVATE', ...alarm })} />`}</li>`)}</ul></section>`;
-  if (!now) return problems || html`<p>Asking the members …</p>`;
+      ${alarm && html` <${Act} label="Disarm alarm" run=${() => askCluster('maintenance/alarm', { action: 'DEACTIVATE', ...alarm })} />`}</li>`)}</ul></section>`;
+  if (!now) return problems || html`<p>Loading member status …</p>`;
   const leader = now.members.find((member) => member.leads);
   return html`
     ${problems}
-    <section class="card scrolls members"><h2>Members <small>of cluster ${hex(now.own.cluster_id)}, revision ${count(now.own.revision)}, cluster version ${now.clusterVersion}${now.members.some((m) => m.supports > now.clusterVersion) ? ' (upgrade not finalized)' : ''}</small></h2>
-      <table><thead><tr><th>member</th><th>role</th><th>term</th><th>entries behind</th><th>store</th><th>requests</th><th>sync, 99 of 100</th><th>release</th><th></th></tr></thead>
+    <section class="card scrolls members"><h2>Members <small>cluster ID ${hex(now.own.cluster_id)}, revision ${count(now.own.revision)}, cluster version ${now.clusterVersion}${now.members.some((m) => m.supports > now.clusterVersion) ? ' (upgrade not finalized)' : ''}</small></h2>
+      <table><thead><tr><th>member</th><th>role</th><th>term</th><th>lag (entries)</th><th>DB size in use</th><th>requests</th><th>fsync p99</th><th>release</th><th></th></tr></thead>
       <tbody>${now.members.map((member) => html`<${Member} key=${member.id} member=${member} leader=${leader} />`)}</tbody></table></section>
     <div class="plots">
-      <${Plot} title="Requests a second" of=${(m) => m.requests} />
-      <${Plot} title="A linearizable read from here, ms" of=${(m) => m.readMs} />
-      <${Plot} title="99 of 100 syncs to disk took at most, ms" of=${(m) => m.syncMs} />
-      <${Plot} title="Store in use, MB" of=${(m) => Number(m.status.dbSizeInUse ?? 0) / 1e6} />
+      <${Plot} title="Requests per second" of=${(m) => m.requests} />
+      <${Plot} title="Linearizable read latency from this browser (ms)" of=${(m) => m.readMs} />
+      <${Plot} title="WAL fsync latency, p99 over the last minute (ms)" of=${(m) => m.syncMs} />
+      <${Plot} title="DB size in use (MB)" of=${(m) => Number(m.status.dbSizeInUse ?? 0) / 1e6} />
     </div>`;
 }

@@ -32,10 +32,10 @@ const NAMED_MAX = 20;
 
 /** @type {Record<string, [singular: string, plural: string, remedy: string]>} Worst first. */
 export const PROBLEMS = {
-  'no-replicas': ['has no reachable replica', 'have no reachable replica', 'bring back the members that host it; if they are lost, restore it from a backup, see docs/placement.md'],
-  'no-quorum': ['has no quorum', 'have no quorum', 'bring back the members that host it; if they are lost, restore it from a surviving replica or a backup, see docs/placement.md'],
-  'no-leader': ['has no leader', 'have no leader', 'if this outlasts an election, check that its members reach each other at their peer URLs'],
-  'under-replicated': ['is under-replicated', 'are under-replicated', 'it still serves; bring unreachable members back, or add a member that can take a replica'],
+  'no-replicas': ['has no reachable replica', 'have no reachable replica', 'restart or reconnect the members that hold the replicas. If they are permanently lost, restore from a backup (see docs/placement.md)'],
+  'no-quorum': ['has no quorum', 'have no quorum', 'restart or reconnect the members that hold the replicas. If they are permanently lost, restore from a surviving replica or a backup (see docs/placement.md)'],
+  'no-leader': ['has no leader', 'have no leader', 'if this lasts more than a few seconds, check that the members can reach each other at their peer URLs'],
+  'under-replicated': ['is under-replicated', 'are under-replicated', 'requests are still served. Restart the unreachable members, or add a member that can hold a replica'],
 };
 
 /** @returns {Promise<Health>} */
@@ -73,11 +73,11 @@ async function fromMetrics(error) {
   const keyspaces = series('quorate_keyspace_unhealthy').map(({ labels: [name, state] }) => ({ name, state }));
   const counts = Object.fromEntries(series('quorate_keyspaces').map(({ labels: [state], value }) => [state, value]));
   const peers = series('etcd_network_active_peers');
-  const remedy = `it reaches ${peers.filter(({ value }) => value > 0).length} of ${peers.length} other members and needs a quorum; ` +
-    'bring the others back, or if most are lost see docs/recovery/majority.md';
+  const remedy = `it is connected to ${peers.filter(({ value }) => value > 0).length} of ${peers.length} other members and needs a quorum. ` +
+    'Restart or reconnect the others. If a majority is permanently lost, see docs/recovery/majority.md';
   /** @type {?Finding} */
   let outage = null;
-  if (series('quorate_server_is_current')[0]?.value === 0) outage = ['this member is catching up and serves no requests', remedy];
+  if (series('quorate_server_is_current')[0]?.value === 0) outage = ['this member is catching up and is not serving requests', remedy];
   else if (series('etcd_server_has_leader')[0]?.value === 0) outage = ['this member has no leader', remedy];
   return { keyspaces, counts, error, outage };
 }

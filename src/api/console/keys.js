@@ -103,7 +103,7 @@ function History({ kv }) {
     read().catch((error) => error.name !== 'AbortError' && setWhy(error.message)).finally(() => ends.abort());
     return () => ends.abort();
   }, [kv.key, kv.mod_revision]);
-  return html`<h3>History <small>as far as it is not compacted</small></h3>${why && html`<p class="bad">${why}</p>`}
+  return html`<h3>History <small>up to ${HISTORY} changes since the last compaction, by revision</small></h3>${why && html`<p class="bad">${why}</p>`}
     <ol class="history">${all.map(({ type, kv }) => html`<li><b>${count(kv.mod_revision)}</b>
       ${type === 'DELETE' ? html`<i>deleted</i>` : html`<code>${shown(atob(kv.value ?? '').slice(0, 200))}</code>`}</li>`)}</ol>`;
 }
@@ -129,14 +129,14 @@ function Key({ name, changed, draft, setDraft }) {
   // A text field has line ends of its own.
   const isEditable = useMemo(() => isText(value) && !value.includes('\r') && value.length <= VALUE_SHOWN, [value]);
   if (why) return html`<section class="card"><p class="bad">${why}</p></section>`;
-  if (kv === undefined) return html`<section class="card">…</section>`;
+  if (kv === undefined) return html`<section class="card">Loading …</section>`;
 
   // Only if it is still what is shown here.
   const since = async (request) => {
     const compare = [{ key: btoa(name), target: 'MOD', result: 'EQUAL', mod_revision: kv?.mod_revision ?? 0 }];
     const { succeeded } = await ask('kv/txn', { compare, success: [request] });
     await load();
-    if (!succeeded) throw new Error('it has been changed meanwhile: look at it again');
+    if (!succeeded) throw new Error('Another client has modified this key. Review its current value and try again.');
     changed();
   };
   const save = async () => {
@@ -146,18 +146,18 @@ function Key({ name, changed, draft, setDraft }) {
   const isOther = draft !== null && (kv?.mod_revision ?? 0) !== base;
   const quoted = `'${shown(name).replaceAll("'", "'\\''")}'`;
   return html`<section class="card key" ref=${card}><h2>${shown(name)}</h2>
-    ${kv === null ? html`<p>There is no such key any more.</p>` : html`
-      <dl><dt>value</dt><dd>${size(value.length)}</dd><dt>version</dt><dd>${count(kv.version)}</dd>
-        <dt>created</dt><dd>revision ${count(kv.create_revision)}</dd><dt>changed</dt><dd>revision ${count(kv.mod_revision)}</dd>
-        ${lease && html`<dt>lease</dt><dd>${hex(kv.lease)}, ${lease.TTL} of ${lease.grantedTTL} s left</dd>`}</dl>
+    ${kv === null ? html`<p>This key no longer exists.</p>` : html`
+      <dl><dt>value size</dt><dd>${size(value.length)}</dd><dt>version</dt><dd>${count(kv.version)}</dd>
+        <dt>created</dt><dd>revision ${count(kv.create_revision)}</dd><dt>modified</dt><dd>revision ${count(kv.mod_revision)}</dd>
+        ${lease && html`<dt>lease</dt><dd>${hex(kv.lease)}, expires in ${lease.TTL} s (TTL ${lease.grantedTTL} s)</dd>`}</dl>
       ${(draft === null || isOther) && html`<pre class="value">${text}</pre>`}
       ${value.startsWith('k8s\0') && html`<${Command}>quorate ctl ${keyspace() && `--keyspace=${keyspace()} `}get ${quoted} --as yaml<//>`}`}
-    ${draft !== null && html`${isOther && html`<p class="bad">Above is what it is now, below what you have written.</p>`}
+    ${draft !== null && html`${isOther && html`<p class="bad">The key changed while you were editing it. Its current state is above, and your edit is below.</p>`}
       <textarea rows="12" value=${draft} onInput=${(e) => setDraft(e.target.value)}></textarea>`}
     <p>${draft !== null
-        ? html`<${Act} label=${isOther ? 'Save mine' : 'Save'} run=${save} /> <button class="quiet" onClick=${() => setDraft(null)}>Cancel</button>`
+        ? html`<${Act} label=${isOther ? 'Overwrite' : 'Save'} run=${save} /> <button class="quiet" onClick=${() => setDraft(null)}>Cancel</button>`
         : kv && isEditable && html`<button onClick=${() => (setBase(kv.mod_revision), setDraft(shown(value)))}>Edit</button>`}
-      ${kv && draft === null && html` <${Act} quiet label="Delete" sure="Really delete it?" run=${() => since({ request_delete_range: { key: kv.key } })} />`}</p>
+      ${kv && draft === null && html` <${Act} quiet label="Delete" sure="Delete this key?" run=${() => since({ request_delete_range: { key: kv.key } })} />`}</p>
     ${kv && html`<${History} kv=${kv} />`}</section>`;
 }
 
@@ -170,13 +170,13 @@ function New({ prefix, changed }) {
     const name = btoa(fromText(key));
     const compare = [{ key: name, target: 'CREATE', result: 'EQUAL', create_revision: 0 }];
     const { succeeded } = await ask('kv/txn', { compare, success: [{ request_put: { key: name, value: btoa(fromText(value)) } }] });
-    if (!succeeded) throw new Error('there is such a key already');
+    if (!succeeded) throw new Error('This key already exists.');
     setOpen(false);
     changed();
   };
   return html`<div class="new"><label>Key <input value=${key} onInput=${(e) => setKey(e.target.value)} /></label>
     <label>Value <textarea rows="4" value=${value} onInput=${(e) => setValue(e.target.value)}></textarea></label>
-    <${Act} label="Put" run=${put} /> <button class="quiet" onClick=${() => setOpen(false)}>Cancel</button></div>`;
+    <${Act} label="Create" run=${put} /> <button class="quiet" onClick=${() => setOpen(false)}>Cancel</button></div>`;
 }
 
 export function Keys({ rest: prefix, who }) {
@@ -188,7 +188,7 @@ export function Keys({ rest: prefix, who }) {
   const [turn, setTurn] = useState(0);
   const changed = () => setTurn((turn) => turn + 1);
   const show = (name) => {
-    if (name === open || (draft !== null && !confirm('What you have written is not saved. Leave it?'))) return;
+    if (name === open || (draft !== null && !confirm('Discard your unsaved changes?'))) return;
     setDraft(null);
     setOpen(name);
   };
@@ -204,15 +204,15 @@ export function Keys({ rest: prefix, who }) {
   const parts = prefix.split(/(?<=.\/)/);
   return html`<div class="beside"><section class="card"><h2>Keys</h2>
       <form class="path" onSubmit=${(e) => (e.preventDefault(), (location.hash = link(fromText(e.target.prefix.value))))}>
-        <a href="#keys">all</a>${parts.map((part, at) => part && html` › <a href=${link(parts.slice(0, at + 1).join(''))}>${shown(part)}</a>`)}
-        <input name="prefix" placeholder="keys that begin with …" aria-label="prefix" key=${prefix} defaultValue=${shown(prefix)} /></form>
+        <a href="#keys">all keys</a>${parts.map((part, at) => part && html` › <a href=${link(parts.slice(0, at + 1).join(''))}>${shown(part)}</a>`)}
+        <input name="prefix" placeholder="key prefix" aria-label="prefix" key=${prefix} defaultValue=${shown(prefix)} /></form>
       ${why && html`<p class="bad" role="alert">${why}</p>`}
       ${page && html`<ul class="keys">${page.found.map((one) => html`<li key=${one.name}>${one.folder
         ? html`<a class="folder" href=${link(one.name)}>${shown(one.name.slice(prefix.length)) || shown(one.name)}</a> <small>${count(one.count)}</small>`
         : html`<button class="link" aria-pressed=${open === one.name} onClick=${() => show(one.name)}>${shown(one.name.slice(prefix.length)) || shown(one.name)}</button>`}</li>`)}</ul>
-        ${page.found.length === 0 && html`<p>No key begins with that.</p>`}
-        <p>${from !== prefix && html`<button class="quiet" onClick=${() => setFrom(prefix)}>From the beginning</button>`}
-        ${page.next !== null && html` <button class="quiet" onClick=${() => setFrom(page.next)}>More</button>`} <${New} prefix=${prefix} changed=${changed} /></p>`}
+        ${page.found.length === 0 && html`<p>No keys found.</p>`}
+        <p>${from !== prefix && html`<button class="quiet" onClick=${() => setFrom(prefix)}>First page</button>`}
+        ${page.next !== null && html` <button class="quiet" onClick=${() => setFrom(page.next)}>Next page</button>`} <${New} prefix=${prefix} changed=${changed} /></p>`}
     </section>
     ${open !== null && html`<${Key} key=${open} name=${open} changed=${changed} draft=${draft} setDraft=${setDraft} />`}</div>`;
 }

@@ -23,7 +23,7 @@ export function Selector({ health }) {
     /** @param {Event & {target: HTMLInputElement}} event */
     const enter = ({ target }) => {
       const name = target.value.trim() || 'default';
-      target.setCustomValidity(isKeyspaceName(name) ? '' : 'A keyspace name has up to 63 of a-z, 0-9 and inner hyphens');
+      target.setCustomValidity(isKeyspaceName(name) ? '' : 'Use up to 63 lowercase letters, digits and hyphens, with no hyphen at the start or end');
       if (target.reportValidity()) selectKeyspace(name);
     };
     return html`<label class="selector">Keyspace <input name="keyspace" key=${selected} defaultValue=${selected} onChange=${enter} /></label>`;
@@ -58,16 +58,16 @@ export function Keyspaces({ health }) {
   const { keyspaces, error } = health;
   const rows = keyspaces.filter(({ name }) => name.includes(filter.trim()));
   rows.sort((a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state));
-  return html`<section class="card scrolls keyspaces"><h2>Keyspaces <small>besides the default one, as this member sees them; unhealthy ones first</small></h2>
+  return html`<section class="card scrolls keyspaces"><h2>Keyspaces <small>named keyspaces as seen by this member, unhealthy ones first</small></h2>
     ${error && html`<p class="bad" role="alert">Cannot list the keyspaces: ${error.message}</p>
-      <p>The list needs the root role in the default keyspace, and a member that serves requests.
+      <p>Listing keyspaces requires the root role in the default keyspace and a member that is serving requests.
         ${keyspaces.length > 0 && ' These keyspaces are unhealthy according to /metrics:'}</p>`}
-    ${!error && keyspaces.length === 0 && html`<p>There is only the default keyspace. To create another:</p><${Command}>quorate ctl keyspace create NAME<//>`}
+    ${!error && keyspaces.length === 0 && html`<p>Only the default keyspace exists. To create another:</p><${Command}>quorate ctl keyspace create NAME<//>`}
     ${keyspaces.length > 0 && html`
       <input name="filter" placeholder="filter by name …" aria-label="filter by name" value=${filter} onInput=${(event) => setFilter(event.target.value)} />
-      <table><thead><tr><th>keyspace</th><th>state</th><th>replicas reachable</th><th>keys</th><th>size</th><th>quota</th></tr></thead>
+      <table><thead><tr><th>keyspace</th><th>state</th><th>reachable replicas</th><th>keys</th><th>size</th><th>quota</th></tr></thead>
       <tbody>${rows.slice(0, limit).map((row) => html`<${Row} key=${row.name} row=${row} />`)}</tbody></table>
-      ${rows.length === 0 && html`<p>No keyspace has that in its name.</p>`}
-      ${rows.length > limit && html`<p>${count(limit)} of ${count(rows.length)} <button class="quiet" onClick=${() => setLimit(limit + PAGE_ROWS)}>More</button></p>`}`}
+      ${rows.length === 0 && html`<p>No keyspace matches the filter.</p>`}
+      ${rows.length > limit && html`<p>Showing ${count(limit)} of ${count(rows.length)} <button class="quiet" onClick=${() => setLimit(limit + PAGE_ROWS)}>Show more</button></p>`}`}
   </section>`;
 }

@@ -6,7 +6,7 @@ const EVERY_MS = 2_000;
 const KEPT = 150;
 // Samples that a share of syncs is taken over: a minute.
 const MINUTE = 30;
-// As in cli/src/ctl/diagnose.rs.
+// As in cli/src/ctl/diagnose/findings.rs.
 const LAG_MAX = 5_000;
 const SYNC_MAX_MS = 50;
 const DISK_FULL = 'quorate: NOSPACE on this member: ';
@@ -45,7 +45,7 @@ async function reach(member, own) {
   const id = member.ID;
   if (own?.status.header.member_id === id) return own;
   const known = places.get(id);
-  let why = new Error('it has not been started');
+  let why = new Error('the member has not been started');
   for (const url of known ? [known] : (member.clientURLs ?? [])) {
     try {
       const answer = await told(url.replace(/\/$/, ''));
@@ -102,6 +102,7 @@ async function look(past) {
     }
   });
   const sample = { at, own: own.status.header, alarms, troubled, clusterVersion: sum(own.lines, 'quorate_cluster_version'), members: await Promise.all(rows) };
+  sample.members.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
   const newest = Math.max(...sample.members.map((m) => Number(m.status?.raftIndex ?? 0)));
   sample.members.forEach((m) => (m.lag = m.answers && newest - Number(m.status.raftAppliedIndex)));
   return sample;
@@ -129,35 +130,35 @@ export function findings({ members, alarms, troubled }) {
   const voters = members.filter((m) => !m.learner);
   const away = voters.filter((m) => !m.answers && !m.active);
   for (const m of members.filter((m) => m.isRunning)) {
-    found.push([`${m.name} is running, but does not serve`, 'after a crash it must catch up first; its /readyz says what it waits for']);
+    found.push([`${m.name} is running but not serving requests`, 'a member must catch up after a crash. Its /readyz endpoint shows what it is waiting for']);
   }
   for (const m of members.filter((m) => !m.answers && !m.active && !m.isRunning)) {
-    if (m.known.name) found.push([`${m.name} is away`, 'look whether its process runs and what the last lines of its log say']);
-    else found.push([`${hex(m.id)} was added and never started`, 'start it with what "member add" has printed, or remove it']);
+    if (m.known.name) found.push([`${m.name} is unreachable`, 'check that its process is running, and read the end of its log output']);
+    else found.push([`member ${hex(m.id)} was added but never started`, 'start it with the settings that "member add" printed, or remove it']);
   }
   if (away.length && away.length * 2 >= voters.length) {
-    found.unshift([`${away.length} of ${voters.length} voting members are away: nothing can be written`, 'bring one back; if they are lost for good, see docs/recovery/majority.md']);
+    found.unshift([`${away.length} of ${voters.length} voting members are unreachable, so the cluster has no quorum`, 'writes fail until a majority is back. If the members are permanently lost, see docs/recovery/majority.md']);
   } else if (members.some((m) => m.answers) && !members.some((m) => Number(m.status?.leader ?? 0))) {
-    found.unshift(['there is no leader', 'a majority must be up and reach each other at their peer URLs']);
+    found.unshift(['the cluster has no leader', 'check that a majority of the members are running and can reach each other at their peer URLs']);
   }
   for (const { memberID, alarm } of alarms) {
     const name = members.find((m) => m.id === memberID)?.name ?? hex(memberID);
-    if (alarm === 'NOSPACE') found.push([`${name} is full: writes are refused`, 'compact and defragment, then disarm the alarm', { memberID, alarm }]);
-    else found.push([`${name} holds other data than the rest (${alarm})`, 'replace it: remove it, empty its data directory, add it']);
+    if (alarm === 'NOSPACE') found.push([`${name} raised the NOSPACE alarm`, 'writes that add data are refused. Compact and defragment, or free disk space, then disarm the alarm (see docs/disk-full.md)', { memberID, alarm }]);
+    else found.push([`${name} has a ${alarm} alarm`, 'its data differs from that of the other members. Remove the member, empty its data directory and add it again (see docs/recovery/one-member.md)']);
   }
   for (const m of members.filter((m) => m.answers)) {
     const [used, quota] = [Number(m.status.dbSizeInUse ?? 0), Number(m.status.dbSizeQuota ?? 0)];
-    if (quota && used > quota * 0.8) found.push([`${m.name} holds ${size(used)} of ${size(quota)}`, 'compact, or raise --quota-backend-bytes']);
+    if (quota && used > quota * 0.8) found.push([`${m.name} uses ${size(used)} of its ${size(quota)} quota`, 'compact the history, delete keys, or raise --quota-backend-bytes']);
     for (const error of (m.status.errors ?? []).filter((error) => error.startsWith(DISK_FULL))) {
       found.push([`${m.name} has a full disk`, error.slice(DISK_FULL.length).replace(/\.$/, '')]);
     }
     const isLed = members.some((other) => other.leads);
-    if (isLed && !m.learner && m.readMs === null) found.push([`${m.name} answers, but does not get through to a leader`, 'the others must reach it at its peer URL, and it them']);
-    if (m.lag > LAG_MAX) found.push([`${m.name} is ${m.lag} entries behind`, 'its disk, processor or network is slower than the others\'']);
-    if (m.syncMs > SYNC_MAX_MS) found.push([`${m.name}: one sync in a hundred takes about ${m.syncMs.toFixed(0)} ms`, 'give the member a disk of its own, an SSD']);
+    if (isLed && !m.learner && m.readMs === null) found.push([`${m.name} cannot serve linearizable reads`, 'check that it and the leader can reach each other at their peer URLs']);
+    if (m.lag > LAG_MAX) found.push([`${m.name} is ${m.lag} Raft entries behind`, 'check whether its disk, CPU or network is overloaded']);
+    if (m.syncMs > SYNC_MAX_MS) found.push([`${m.name} has a slow disk (WAL fsync p99 is about ${m.syncMs.toFixed(0)} ms)`, 'give the member a dedicated SSD']);
   }
-  for (const name of troubled) found.push([`keyspace ${name} has an alarm`, `quorate ctl --keyspace=${name} alarm list`]);
+  for (const name of troubled) found.push([`keyspace ${name} has an active alarm`, `run "quorate ctl --keyspace=${name} alarm list" for details`]);
   const versions = new Set(members.flatMap((m) => m.release ?? []));
-  if (versions.size > 1) found.push([`members run different releases: ${[...versions].join(', ')}`, 'this is expected during an upgrade; finish it or roll back, see docs/upgrade.md']);
+  if (versions.size > 1) found.push([`members run different releases (${[...versions].sort().join(', ')})`, 'this is expected during a rolling upgrade. Finish the upgrade or roll it back (see docs/upgrade.md)']);
   return found;
 }

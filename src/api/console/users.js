@@ -8,9 +8,9 @@ const DOES = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
 
 function what({ key = '', range_end = '' }) {
   const [from, end] = [atob(key), atob(range_end)];
-  if (!end) return shown(from);
-  if (end === '\0') return from === '\0' || !from ? 'all keys' : `${shown(from)} and all after it`;
-  return end === after(from) ? `${shown(from)}…` : `${shown(from)} up to ${shown(end)}`;
+  if (!end) return `key ${shown(from)}`;
+  if (end === '\0') return from === '\0' || !from ? 'all keys' : `all keys from ${shown(from)} onward`;
+  return end === after(from) ? `prefix ${shown(from)}` : `range [${shown(from)}, ${shown(end)})`;
 }
 
 async function look() {
@@ -32,14 +32,14 @@ export function Users({ who }) {
   const [seen, set] = useState(null);
   const [why, setWhy] = useState('');
   useEffect(() => (setWhy(''), void look().then(set, (error) => setWhy(error.message))), [who]);
-  if (why) return html`<section class="card"><h2>Users</h2><p class="bad" role="alert">${why}</p><p>Sign in to see what you may do; root sees everybody.</p></section>`;
-  if (!seen) return html`<p>…</p>`;
+  if (why) return html`<section class="card"><h2>Users</h2><p class="bad" role="alert">${why}</p><p>Log in to see your permissions. Listing all users requires the root role.</p></section>`;
+  if (!seen) return html`<p>Loading users and roles …</p>`;
   const ctl = keyspace() ? `quorate ctl --keyspace=${keyspace()}` : 'quorate ctl';
-  const may = (role) => (role === 'root' ? 'everything' : seen.roles.find((one) => one.role === role)?.perm.map((perm) => `${DOES[perm.permType ?? 'READ']} ${what(perm)}`).join(', '));
+  const may = (role) => (role === 'root' ? 'full access' : seen.roles.find((one) => one.role === role)?.perm.map((perm) => `${DOES[perm.permType ?? 'READ']} ${what(perm)}`).join(', '));
   return html`<section class="card scrolls"><h2>Users</h2>
-      <p>${seen.enabled ? 'Whoever asks for keys has to sign in.' : 'Nobody has to sign in: whoever reaches the port may do everything.'}</p>
+      <p>${seen.enabled ? 'Authentication is enabled.' : 'Authentication is disabled: any client that can connect has full access. To enable it:'}</p>
       ${!seen.enabled && html`<${Command}>${ctl} user add root${'\n'}${ctl} auth enable<//>`}
       <table><thead><tr><th>user</th><th>roles</th></tr></thead><tbody>${seen.people.map(({ name, roles }) => html`<tr><th>${name}</th><td>${roles.join(', ') || 'none'}</td></tr>`)}</tbody></table></section>
     <section class="card scrolls"><h2>Roles</h2>
-      <table><thead><tr><th>role</th><th>may</th></tr></thead><tbody>${seen.roles.map(({ role }) => html`<tr><th>${role}</th><td>${may(role) || 'nothing'}</td></tr>`)}</tbody></table></section>`;
+      <table><thead><tr><th>role</th><th>permissions</th></tr></thead><tbody>${seen.roles.map(({ role }) => html`<tr><th>${role}</th><td>${may(role) || 'none'}</td></tr>`)}</tbody></table></section>`;
 }

@@ -15,13 +15,13 @@ function Live({ prefix }) {
         if (canceled) throw new Error(cancel_reason);
         set((seen) => [...events.reverse(), ...seen].slice(0, KEPT));
       }
-      throw new Error('the member has ended it: come back to go on');
+      throw new Error('The member closed the watch stream. Reload the page to watch again.');
     };
     look().catch((error) => error.name !== 'AbortError' && setWhy(error.message));
     return () => ends.abort();
   }, [prefix]);
   return html`${why && html`<p class="bad" role="alert">${why}</p>`}
-    ${!why && !events.length && html`<p>Nothing has happened since you came.</p>`}
+    ${!why && !events.length && html`<p>No events yet. Changes to keys appear here as they happen.</p>`}
     <ol class="history">${events.map(({ type, kv }) => html`<li key=${kv.mod_revision + kv.key}><b>${count(kv.mod_revision)}</b> <code>${shown(atob(kv.key))}</code>
       ${type === 'DELETE' ? html`<i>deleted</i>` : html`<code>${shown(atob(kv.value ?? '')).slice(0, 200)}</code>`}</li>`)}</ol>`;
 }
@@ -38,10 +38,10 @@ function KeyspaceWatchers({ members }) {
 
 export function Watch({ now, rest, who }) {
   return html`<section class="card scrolls"><h2>Watchers</h2>
-      ${keyspace() ? html`<${KeyspaceWatchers} members=${now?.members ?? []} />` : html`<table><thead><tr><th>member</th><th>watchers</th><th>streams</th><th>that lag</th><th>events sent</th></tr></thead>
+      ${keyspace() ? html`<${KeyspaceWatchers} members=${now?.members ?? []} />` : html`<table><thead><tr><th>member</th><th>watchers</th><th>watch streams</th><th>slow watchers</th><th>events sent</th></tr></thead>
       <tbody>${now?.members.filter((m) => m.answers).map((m) => html`<tr><th>${m.name}</th><td>${count(m.watchers)}</td><td>${count(m.streams)}</td><td>${count(m.slow)}</td><td>${count(m.sent)}</td></tr>`)}</tbody></table>`}</section>
-    <section class="card"><h2>As it happens</h2>
+    <section class="card"><h2>Live events</h2>
       <form class="path" onSubmit=${(e) => (e.preventDefault(), (location.hash = `watch/${toHash(fromText(e.target.prefix.value))}`))}>
-        <input name="prefix" placeholder="keys that begin with …" aria-label="prefix" key=${rest} defaultValue=${shown(rest)} /> <button>Watch</button></form>
+        <input name="prefix" placeholder="key prefix" aria-label="prefix" key=${rest} defaultValue=${shown(rest)} /> <button>Watch</button></form>
       <${Live} key=${`${who} ${rest}`} prefix=${rest} /></section>`;
 }

@@ -63,6 +63,12 @@ impl Page {
         self.value(name, &[], value);
     }
 
+    /// Like `one`, and repeats the value under `old_name`, which a release has exported.
+    pub fn renamed(&mut self, old_name: &str, name: &str, kind: Type, help: &str, value: u64) {
+        self.one(name, kind, help, value);
+        self.one(old_name, kind, &format!("Deprecated: use {name}."), value);
+    }
+
     /// The lines of one histogram: how many took up to each bound, their sum in seconds, and all of them.
     pub fn buckets(
         &mut self,

@@ -42,34 +42,40 @@ fn long_reads(page: &mut Page, lanes: &Lanes) {
     let counters = &lanes.counters;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     for (name, kind, help, value) in [
-        ("quorate_long_reads", Type::Gauge, "Long reads under way.", running as u64),
+        (
+            "quorate_long_reads",
+            Type::Gauge,
+            "Number of long reads in progress: large ranges, hashes and streamed responses.",
+            running as u64,
+        ),
         (
             "quorate_long_reads_waiting",
             Type::Gauge,
-            "Long reads that wait for a place.",
+            "Number of long reads that are queued because of the concurrency limit.",
             waiting as u64,
-        ),
-        (
-            "quorate_long_read_turns_total",
-            Type::Counter,
-            "Turns of half a millisecond that long reads have taken.",
-            count(&counters.turns),
         ),
         (
             "quorate_long_reads_refused_total",
             Type::Counter,
-            "Long reads refused because too many wait, or because of the memory that orders take.",
+            "Number of long reads refused because the queue was full, the wait timed out, or sorting exceeded its memory limit.",
             count(&counters.refused),
         ),
         (
             "quorate_answers_abandoned_total",
             Type::Counter,
-            "Long answers that were given up because their clients did not take them.",
+            "Number of large responses aborted because the client did not read them in time.",
             count(&counters.abandoned),
         ),
     ] {
         page.one(name, kind, help, value);
     }
+    page.renamed(
+        "quorate_long_read_turns_total",
+        "quorate_long_read_time_slices_total",
+        Type::Counter,
+        "Number of time slices, about 0.5 ms each, that long reads have used.",
+        count(&counters.turns),
+    );
 }
 
 impl Metrics {
@@ -96,13 +102,17 @@ impl Metrics {
             ("wal", report.wal_free_bytes, report.wal_lacks_bytes),
         ];
         let name = "quorate_disk_available_bytes";
-        page.family(name, Type::Gauge, "Space that the store or the WAL can still use.");
+        page.family(
+            name,
+            Type::Gauge,
+            "Bytes of disk space that the store or the WAL can still use.",
+        );
         files.iter().for_each(|(file, free, _)| page.value(name, &[("file", file)], free));
         let name = "quorate_disk_full";
         page.family(
             name,
             Type::Gauge,
-            "1 while this member refuses writes because the disk is full.",
+            "1 while this member refuses writes because the disk of its store or WAL is full.",
         );
         for (file, _, lacks) in files {
             page.value(name, &[("file", file)], u8::from(lacks > 0));
@@ -110,7 +120,7 @@ impl Metrics {
         page.one(
             "quorate_checkpoint_missing_bytes",
             Type::Gauge,
-            "Space that a checkpoint is waiting for; 0 if none is held back.",
+            "Additional bytes of disk space that a postponed checkpoint needs; 0 if none is postponed.",
             report.checkpoint_lacks_bytes,
         );
     }
@@ -138,7 +148,7 @@ impl Metrics {
         page.family(
             name,
             Type::Counter,
-            "Written to the log, and by checkpoints for what has changed their pages.",
+            "Bytes written to disk, by cause: log (the WAL), or store pages changed by requests, compaction or defragmentation.",
         );
         for (cause, bytes) in [
             ("log", self.wal_bytes.load(Ordering::Relaxed)),
@@ -151,7 +161,7 @@ impl Metrics {
         histogram(
             page,
             "etcd_disk_backend_commit_duration_seconds",
-            "The latency distributions of the pieces of store checkpoints.",
+            "The latency distributions of writing and syncing one batch of a store checkpoint.",
             &self.backend_commit,
         );
         histogram(
@@ -185,25 +195,25 @@ impl Metrics {
             (
                 "quorate_keyspaces_awake",
                 Type::Gauge,
-                "Keyspaces that do not rest on this member, the default one among them.",
+                "Number of keyspaces on this member that are not quiesced, including the default keyspace.",
                 &self.awake_groups,
             ),
             (
                 "etcd_server_slow_read_indexes_total",
                 Type::Counter,
-                "The total number of read rounds that took longer than half a second.",
+                "The total number of ReadIndex requests that took longer than 500 ms.",
                 &self.slow_read_indexes,
             ),
             (
                 "etcd_server_read_indexes_failed_total",
                 Type::Counter,
-                "The total number of failed read rounds seen.",
+                "The total number of failed ReadIndex requests.",
                 &self.read_indexes_failed,
             ),
             (
                 "etcd_server_snapshot_apply_in_progress_total",
                 Type::Gauge,
-                "1 while a received raft snapshot is being put in place.",
+                "1 while this member is installing a Raft snapshot that it received.",
                 &self.snapshot_applies,
             ),
             (
@@ -354,9 +364,11 @@ fn snapshots(
 ) {
     type Value = fn(&Snapshots) -> u64;
     let families: [(&str, Type, &str, Value); 3] = [
-        ("success", Type::Counter, "Raft snapshots that came through.", |it| it.succeeded),
-        ("failures", Type::Counter, "Raft snapshots that did not.", |it| it.failed),
-        ("inflights_total", Type::Gauge, "Raft snapshots under way.", |it| {
+        ("success", Type::Counter, "Number of completed Raft snapshot transfers.", |it| {
+            it.succeeded
+        }),
+        ("failures", Type::Counter, "Number of failed Raft snapshot transfers.", |it| it.failed),
+        ("inflights_total", Type::Gauge, "Number of Raft snapshot transfers in progress.", |it| {
             it.under_way.len() as u64
         }),
     ];
@@ -366,7 +378,7 @@ fn snapshots(
         by_peer(page, head, NodeId::NONE, peers, |peer| value(of(peer)));
     }
     let name = format!("etcd_network_snapshot_{direction}_total_duration_seconds");
-    page.family(&name, Type::Histogram, "How long raft snapshots were under way.");
+    page.family(&name, Type::Histogram, "Duration of completed Raft snapshot transfers.");
     for (id, peer) in peers {
         page.histogram(&name, &[(label, &id.to_string())], &of(peer).durations);
     }
