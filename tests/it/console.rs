@@ -305,6 +305,22 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     browser.shows(&["event-of-shop"]);
     assert!(!browser.text().contains("event-of-default"));
 
+    // A burst of events is rendered in batches, at most one every 200 ms.
+    let begun = Instant::now();
+    browser.run(
+        "window.renders = 0;
+         new MutationObserver(() => window.renders++).observe(document.querySelector('.history'), { childList: true });",
+        &[],
+    );
+    let web = Web::new(&member.client()).with("Quorate-Keyspace", "shop");
+    for n in 1..=30 {
+        let put = json!({ "key": BASE64_STANDARD.encode(format!("burst-{n}")) });
+        web.ok("/v3/kv/put", &put.to_string());
+    }
+    browser.shows(&["burst-30", "burst-15", "event-of-shop"]);
+    let renders = browser.run("return window.renders", &[]).as_u64().expect("a number");
+    assert!(u128::from(renders) <= begun.elapsed().as_millis() / 200 + 1, "{renders} renders");
+
     // Each keyspace has its own users, and the page keeps a session for each.
     ok(member, &["--keyspace=shop", "user", "add", "clerk:pw"]);
     for (keyspace, root) in

@@ -4,26 +4,34 @@ import { html, useEffect, useState } from './vendor/preact.js';
 import { count, fromText, keyspace, range, shown, stream, toHash } from './api.js';
 
 const KEPT = 200;
+// Rendering once per event would freeze the page on a busy cluster.
+const RENDER_INTERVAL_MS = 200;
 
 function Live({ prefix }) {
   const [events, set] = useState([]);
   const [why, setWhy] = useState('');
   useEffect(() => {
     const ends = new AbortController();
+    let latest = [];
+    let timer = null;
     const look = async () => {
       for await (const { events = [], canceled, cancel_reason } of stream('watch', { create_request: range(prefix) }, ends.signal)) {
         if (canceled) throw new Error(cancel_reason);
-        set((seen) => [...events.reverse(), ...seen].slice(0, KEPT));
+        latest = [...events.reverse(), ...latest].slice(0, KEPT);
+        timer ??= setTimeout(() => {
+          timer = null;
+          set(latest);
+        }, RENDER_INTERVAL_MS);
       }
       throw new Error('The member closed the watch stream. Reload the page to watch again.');
     };
     look().catch((error) => error.name !== 'AbortError' && setWhy(error.message));
-    return () => ends.abort();
+    return () => (clearTimeout(timer), ends.abort());
   }, [prefix]);
   return html`${why && html`<p class="bad" role="alert">${why}</p>`}
     ${!why && !events.length && html`<p>No events yet. Changes to keys appear here as they happen.</p>`}
     <ol class="history">${events.map(({ type, kv }) => html`<li key=${kv.mod_revision + kv.key}><b>${count(kv.mod_revision)}</b> <code>${shown(atob(kv.key))}</code>
-      ${type === 'DELETE' ? html`<i>deleted</i>` : html`<code>${shown(atob(kv.value ?? '')).slice(0, 200)}</code>`}</li>`)}</ol>`;
+      ${type === 'DELETE' ? html`<i>deleted</i>` : html`<code>${(kv.preview ??= shown(atob(kv.value ?? '')).slice(0, 200))}</code>`}</li>`)}</ol>`;
 }
 
 /**

@@ -206,7 +206,7 @@ impl Metrics {
         page.one(
             "quorate_store_file_age_seconds",
             Type::Gauge,
-            "Time since the oldest write that the store file lacks was applied; 0 if it has all.",
+            "Age of the oldest applied write that is not yet checkpointed to the store file; 0 if there is none.",
             age.as_secs_f64(),
         );
     }
