@@ -37,7 +37,7 @@ use crate::multiraft::turn::SoftState;
 use crate::multiraft::wire::{NodeMessage, Pulse};
 use crate::raft::{self, Input, Role};
 use crate::types::auth::{Caller, ROOT};
-use crate::types::command::CompactRequest;
+use crate::types::command::{AlarmKind, CompactRequest};
 use crate::types::map::Map;
 use crate::types::prng::Prng;
 use crate::types::{
@@ -778,10 +778,13 @@ impl Core {
         if let Some(alarms) = batch.alarms {
             let news = news::of_alarms(group, &entry.alarms, &alarms).into_iter();
             self.out.extend(news.map(|news| Effect::Tell(Told::News(news))));
+            let has_nospace = |all: &[(_, _)]| all.iter().any(|it| it.1 == AlarmKind::NoSpace);
+            entry.is_disarmed |= has_nospace(&entry.alarms) && !has_nospace(&alarms);
             entry.alarms = alarms;
             entry.nospace_told_ms = None;
         }
         (entry.revision, entry.compacted) = (batch.revision, batch.view.compact_revision());
+        entry.is_disarmed &= batch.view.bytes() <= entry.held_bytes;
         entry.held_bytes = batch.view.bytes();
         let done = entry.compactor.as_mut().and_then(|c| c.compacted(now, entry.compacted));
         self.out.extend(done.map(|done| Effect::Tell(Told::Compacts(group, done))));

@@ -61,6 +61,8 @@ pub(super) struct Group {
     pub held_bytes: u64,
     pub promised_bytes: u64,
     pub nospace_told_ms: Option<u64>,
+    /// Whether NOSPACE was disarmed and the keyspace has not grown since.
+    pub is_disarmed: bool,
     pub corrupt_told_ms: Option<u64>,
     /// Since when a NOSPACE alarm that this member answers for is out of date.
     pub roomy_since_ms: Option<u64>,
@@ -139,6 +141,7 @@ impl Group {
             held_bytes: 0,
             promised_bytes: 0,
             nospace_told_ms: None,
+            is_disarmed: false,
             corrupt_told_ms: None,
             roomy_since_ms: None,
         }

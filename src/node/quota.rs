@@ -69,16 +69,17 @@ impl Core {
             return Ok(());
         }
         self.review_disk();
-        if self.fits_quota(group, cost) && !self.disk.is_full {
+        let is_over_quota = !self.fits_quota(group, cost);
+        if !is_over_quota && !self.disk.is_full {
             return Ok(());
         }
-        self.raise_nospace_if_due(group, cost);
+        self.raise_nospace_if_due(group, is_over_quota);
         Err(ApiError::NoSpace)
     }
 
-    fn raise_nospace_if_due(&mut self, group: GroupId, cost: u64) {
+    fn raise_nospace_if_due(&mut self, group: GroupId, is_over_quota: bool) {
         let is_raised = self.has_alarm(group, AlarmKind::NoSpace);
-        if !is_raised && !self.fits_quota(group, cost) {
+        if !is_raised && is_over_quota {
             self.disk.alarmed.remove(&group);
             self.raise_nospace(group);
         } else if !is_raised && self.full_disk_blocks(group) || self.joins_nospace(group) {
@@ -105,7 +106,9 @@ impl Core {
     /// Raises the alarm when this member is full by what others have let in, and takes one back that
     /// has been out of date for a while.
     pub(super) fn review_nospace(&mut self, group: GroupId) {
-        self.raise_nospace_if_due(group, 1);
+        // As in etcd, a disarmed alarm stays off until the next write, even above the quota.
+        let is_over_quota = !self.fits_quota(group, 1) && !self.groups[&group].is_disarmed;
+        self.raise_nospace_if_due(group, is_over_quota);
         let (now, node) = (self.now_ms, self.config.node);
         let entry = &self.groups[&group];
         let is_below_quota = match self.disk.alarmed.contains(&group) {

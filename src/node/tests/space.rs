@@ -74,6 +74,26 @@ fn a_quota_that_is_met_is_left_by_compacting_defragmenting_and_disarming() {
 }
 
 #[test]
+fn a_disarmed_alarm_stays_off_until_the_next_write() {
+    let mut cluster = Cluster::settled(3, 1, |_| {});
+    let (leader, ids) = (cluster.leader(ROOT).unwrap(), cluster.ids());
+    let full = *ids.iter().find(|id| **id != leader).unwrap();
+    put(&mut cluster, leader, "k", 100_000).expect("it is within the quota");
+    cluster.crash(full);
+    cluster.nodes.get_mut(&full).unwrap().config.core.quota_bytes = 50_000;
+    cluster.start(full).expect("it starts");
+    // The full member refuses a write that it is asked for, and learns of others from the Raft log.
+    for (asked, is_accepted) in [(full, false), (leader, true)] {
+        cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
+        disarm(&mut cluster, leader);
+        cluster.run(3_000);
+        assert_eq!(alarmed(&cluster, leader), []);
+        assert_eq!(put(&mut cluster, asked, "k", 100_000).is_ok(), is_accepted);
+    }
+    cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
+}
+
+#[test]
 fn what_is_on_its_way_counts_as_well() {
     const QUOTA: u64 = 2 << 20;
     let mut cluster = Cluster::new(1, 1, |config| config.core.quota_bytes = QUOTA);
