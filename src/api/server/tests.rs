@@ -181,3 +181,59 @@ async fn who_has_much_to_say_makes_way() {
         assert!((TURN_BYTES..TURN_BYTES + PART_BYTES).contains(&read), "{read} bytes in a turn");
     }
 }
+
+/// A timer for which this much time passes at once, and no more after that.
+struct Elapsed(Duration);
+
+/// A sleep that is over already, or never ends.
+struct Sleep {
+    is_over: bool,
+}
+
+impl hyper::rt::Timer for Elapsed {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        Box::pin(Sleep { is_over: duration <= self.0 })
+    }
+
+    fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        self.sleep(deadline.saturating_duration_since(self.now()))
+    }
+}
+
+impl hyper::rt::Sleep for Sleep {}
+
+impl Future for Sleep {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
+        if self.is_over { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+#[tokio::test]
+async fn an_idle_http1_connection_stays_open_for_minutes_but_not_for_an_hour() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    for (minutes, expected) in [(20, 2), (60, 1)] {
+        let mut builder = builder(&ServerOptions::default());
+        builder.http1().timer(Elapsed(Duration::from_secs(60 * minutes)));
+        let service =
+            hyper::service::service_fn(async |_| http::Response::builder().body(String::new()));
+        let (mut client, server) = tokio::io::duplex(1024);
+        let serve = builder.serve_connection(TokioIo::new(server), service);
+        let ask_twice = async move {
+            let mut responses = 0;
+            while responses < 2
+                && client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.is_ok()
+                && client.read(&mut [0; 1024]).await.is_ok_and(|length| length > 0)
+            {
+                responses += 1;
+                // The server finds the connection idle before the next request.
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            responses
+        };
+        // The client goes first, so that its first request is there when the server starts.
+        let (responses, _) = tokio::join!(biased; ask_twice, serve);
+        assert_eq!(responses, expected, "idle for {minutes} minutes");
+    }
+}
