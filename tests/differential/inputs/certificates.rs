@@ -8,6 +8,7 @@ use quorate_requires::requires;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The number of generated forms, each of which combines two forms of the table.
 const COMBINATIONS: usize = 150;
@@ -103,7 +104,17 @@ fn key_files() {
     let forms = files::forms().into_iter().map(|form| (form.name.clone(), form)).collect();
     compare("key files", forms, 6, |form: &files::Form| {
         let files = form.files();
-        on_servers(&releases, |binary| Server::with_tls(binary, "").try_files(&files))
+        on_servers(&releases, |binary| {
+            let mut server = Server::with_tls(binary, "");
+            server.try_files(&files).or_else(|error| {
+                // A server that starts with a CA file and refuses the client has accepted the file.
+                // In TLS 1.3, `openssl s_client` only sometimes notices such a refusal.
+                let keeps_running = files.trusted.is_some()
+                    && server.member.is_running()
+                    && server.member.ends_within(Duration::from_secs(2)).is_none();
+                if keeps_running { Ok("refuses the client".to_string()) } else { Err(error) }
+            })
+        })
     });
 }
 

@@ -35,7 +35,10 @@ fn the_server_reads_its_configuration_as_etcd_does() {
     compare("configuration", forms(), 30, |input| {
         // Ids are derived from URLs, so every server gets the same ports.
         let ports = ["client", "peer", "spare"].map(|name| (name, free_port()));
-        let releases = releases.iter().filter(|etcd| etcd.minor >= input.since);
+        // etcd 3.7 has no experimental settings, and ignores them in a variable or a file.
+        let is_experimental = input.replaces.is_some_and(|key| key.starts_with("experimental-"));
+        let minors = input.since..if is_experimental { 7 } else { u32::MAX };
+        let releases = releases.iter().filter(|etcd| minors.contains(&etcd.minor));
         Trial {
             etcd: releases.map(|etcd| run(&etcd.server, input, &ports)).collect(),
             quorate: run(&server_binary(), input, &ports),
@@ -134,7 +137,6 @@ fn effect(client: &str, dir: &Path) -> Value {
     let mut files: Vec<_> =
         names.map(|it| format!("{it:?}").replace(".quorate", ".etcd")).collect();
     files.sort();
-    let log = String::from_utf8_lossy(&std::fs::read(dir.join("log")).expect("read")).into_owned();
     json!({
         "cluster": list["header"]["cluster_id"],
         "members": list["members"],
@@ -144,6 +146,20 @@ fn effect(client: &str, dir: &Path) -> Value {
         "quota": quota.and_then(|it| it.parse::<f64>().ok()).filter(|it| *it > 0.0),
         "histograms": metrics.contains("grpc_server_handling_seconds"),
         "files": files,
-        "logs info as JSON": log.lines().any(|it| it.contains("\"info\"") && it.contains("ready to serve")),
+        "logs info as JSON": logs_readiness(dir),
     })
+}
+
+/// The line may be written a moment after the first request was served.
+fn logs_readiness(dir: &Path) -> bool {
+    let begun = Instant::now();
+    while begun.elapsed() < Duration::from_secs(2) {
+        let log = std::fs::read(dir.join("log")).expect("read");
+        let is_it = |line: &str| line.contains("\"info\"") && line.contains("ready to serve");
+        if String::from_utf8_lossy(&log).lines().any(is_it) {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    false
 }
