@@ -706,7 +706,7 @@ pub(super) mod tests {
             (&["--initial-cluster="], "--initial-cluster is empty"),
             (&["--initial-cluster=a=http://1:1,b=http://1:1"], "each member needs its own"),
             (&[two], "has no member named \"default\": add default=http://localhost:2380"),
-            (&[two, "--name=a"], "make them the same"),
+            (&[two, "--name=a"], "the URLs must match"),
         ] {
             let error = boot(args).expect_err(part).to_string();
             assert!(error.contains(part), "{args:?}: {error}");

@@ -476,8 +476,9 @@ pub fn self_check() {
 
 /// The error says that an earlier attempt has done it.
 fn done_or<T>(told: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
-    told.map(drop)
-        .or_else(|status| (status.message() == errors::row(error).1).then_some(()).ok_or(status))
+    // The message of a limit error continues with the limit.
+    let is_it = |status: &Status| status.message().starts_with(errors::row(error).1);
+    told.map(drop).or_else(|status| is_it(&status).then_some(()).ok_or(status))
 }
 
 /// False for that refusal; after any other it is asked again.

@@ -4,8 +4,10 @@
 //! included where etcd's server answers with another code than its own client library declares
 //! (marked "on the wire").
 
+use crate::node::NodeHandle;
 use crate::node::readiness::CatchingUp;
 use crate::types::ApiError;
+use crate::types::keyspace::Limit;
 #[cfg(any(test, feature = "inside"))]
 use crate::types::version::ClusterVersion;
 use tonic::{Code, Status};
@@ -85,25 +87,25 @@ table! {
     DowngradeInProgress => FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
     /// Unavailable would have etcd's clients ask again at once, and for ever.
     KeyspaceNotFound => NotFound, "quorate: keyspace not found";
-    KeyspaceExists => AlreadyExists, "quorate: a keyspace of this name exists, with another quota, phase, number of copies or origin";
+    KeyspaceExists => AlreadyExists, "quorate: a keyspace with this name already exists, but with a different quota, state, replica count or restore source";
     /// It comes back: whoever watches or keeps a lease goes on then.
     KeyspaceSuspended => Unavailable, "quorate: keyspace is suspended";
-    BadKeyspaceName => InvalidArgument, "quorate: a keyspace's name has up to 63 of a-z, 0-9 and inner hyphens, and is not \"default\"";
+    BadKeyspaceName => InvalidArgument, "quorate: invalid keyspace name: use 1 to 63 lowercase letters, digits and hyphens, with no hyphen at either end; \"default\" is reserved";
     TooManyKeyspaces => ResourceExhausted, "quorate: too many keyspaces";
     KeyspaceLoading => Unavailable, "quorate: keyspace is being restored";
-    BadPiece => InvalidArgument, "quorate: this is not the next piece of a sound snapshot";
-    TooManyKeys => ResourceExhausted, "quorate: the keyspace has as many keys as it may";
-    TooManyUsers => ResourceExhausted, "quorate: the keyspace's users and roles take as much as they may";
-    TooManyLeases => ResourceExhausted, "quorate: the keyspace has as many leases as it may";
-    TooManyWatchers => ResourceExhausted, "quorate: the keyspace has as many watchers as it may";
+    BadPiece => InvalidArgument, "quorate: cannot load the keyspace: a snapshot chunk is invalid or out of order";
+    TooManyKeys => ResourceExhausted, "quorate: keyspace reached its key limit";
+    TooManyUsers => ResourceExhausted, "quorate: keyspace reached its size limit of 1 MiB for users and roles; delete some of them";
+    TooManyLeases => ResourceExhausted, "quorate: keyspace reached its lease limit";
+    TooManyWatchers => ResourceExhausted, "quorate: keyspace reached its watcher limit";
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached";
-    KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace was made to be on every member";
-    BadCopies => FailedPrecondition, "quorate: a keyspace has 1 to 7 copies, each on a voting member that can take it";
+    KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member and cannot be placed; clone it with --replicas instead";
+    BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
     /// The status adds what to do.
     DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
     /// The status adds the version and the members that hold it back.
     ClusterVersionTooLow { needed: ClusterVersion::V2, held_back_by: String::new() } => FailedPrecondition, "quorate: the cluster version is too low";
-    OnlyInDefaultKeyspace => PermissionDenied, "quorate: this is about the cluster's members: ask in the default keyspace";
+    OnlyInDefaultKeyspace => PermissionDenied, "quorate: cluster-wide requests are not allowed in a named keyspace: ask in the default keyspace";
     /// Not in etcd's table, so Unknown, in the words of its auth package.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";
 }
@@ -135,6 +137,26 @@ impl From<ApiError> for Status {
             _ => Status::new(code, text),
         }
     }
+}
+
+/// Converts an error of `node`'s keyspace to a status. If a per-keyspace limit was reached, the
+/// message also has the keyspace's name, the limit and the command that raises it.
+pub(super) fn in_keyspace(node: &NodeHandle, error: ApiError) -> Status {
+    let (limit, flag) = match error {
+        ApiError::TooManyKeys => (Limit::Keys, "keys"),
+        ApiError::TooManyLeases => (Limit::Leases, "leases"),
+        ApiError::TooManyWatchers => (Limit::Watchers, "watchers"),
+        _ => return error.into(),
+    };
+    let root = node.root();
+    let keyspace = root.catalogue.groups.get(&node.group()).map(|listed| &listed.keyspace);
+    // The keyspace or its limit may have been removed since the request was refused.
+    let Some((name, max)) = keyspace.and_then(|it| Some((&it.name, it.limits.of(limit)?))) else {
+        return error.into();
+    };
+    let (code, text) = row(&error);
+    let raise = format!("quorate ctl keyspace limit {name} --{flag}=N");
+    Status::new(code, format!("{text} of {max}; to raise it, run `{raise}`"))
 }
 
 /// What a learner leaves to the others. A client goes on to another member only if it hears the code

@@ -2,7 +2,7 @@
 
 use super::caller::caller_of;
 use super::convert;
-use super::errors::not_for_learners;
+use super::errors::{in_keyspace, not_for_learners};
 use super::header::{fresh_view, header, unexpected};
 use super::long::Draft;
 use super::proto::etcdserverpb as pb;
@@ -31,7 +31,8 @@ impl KvService {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<(pb::ResponseHeader, Reply, Vec<RangeRead>), Status> {
-        let done = self.node.propose_as(caller, command).await?;
+        let done = self.node.propose_as(caller, command).await;
+        let done = done.map_err(|error| in_keyspace(&self.node, error))?;
         let late = done.late.into_iter().map(LateRange::read).collect::<Result<_, _>>()?;
         Ok((header(&self.node, done.revision), done.reply, late))
     }

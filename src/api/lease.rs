@@ -1,6 +1,7 @@
 //! The Lease service.
 
 use super::caller::{Credentials, caller_of};
+use super::errors::in_keyspace;
 use super::front::{LeaderLost, leader_lost};
 use super::header::{fresh_view, header, unexpected};
 use super::proto::etcdserverpb as pb;
@@ -37,7 +38,8 @@ impl Lease for LeaseService {
         let request = request.into_inner();
         // The member raises a short TTL, refuses one too long, and chooses an id where it is 0.
         let command = Command::LeaseGrant { id: LeaseId(request.id), ttl_seconds: request.ttl };
-        let done = self.node.propose(command).await?;
+        let done =
+            self.node.propose(command).await.map_err(|error| in_keyspace(&self.node, error))?;
         let Reply::LeaseGrant { id, ttl_seconds } = done.reply else { unexpected(&done.reply) };
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(header(&self.node, done.revision)),

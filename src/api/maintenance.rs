@@ -107,7 +107,7 @@ impl Maintenance for MaintenanceService {
             return Ok(Response::new(pb::DefragmentResponse { header: None }));
         }
         Err(Status::failed_precondition(
-            "quorate: this member is being defragmented already: wait until that is done",
+            "quorate: this member is already being defragmented; wait for that to finish",
         ))
     }
 

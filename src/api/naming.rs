@@ -59,7 +59,9 @@ impl Naming {
                 names.extend(parts.filter_map(|part| self.label(part, &is_member)));
                 // What is no host name must not pass for the default keyspace's.
                 let parsed = host.parse::<Authority>().map_err(|_| {
-                    Status::invalid_argument(format!("quorate: {host:?} is no host name"))
+                    Status::invalid_argument(format!(
+                        "quorate: invalid host name {host:?} in the request"
+                    ))
                 });
                 if !host.is_empty() && said.is_empty() {
                     names.extend(self.label(parsed?.host(), &is_member));
@@ -71,7 +73,8 @@ impl Naming {
         match names.find(|other| *other != name) {
             None => Ok(Some(name)),
             Some(other) => Err(Status::permission_denied(format!(
-                "quorate: the request is for keyspace {name:?} by one sign and for {other:?} by another"
+                "quorate: the request names two keyspaces, {name:?} and {other:?}; the port, \
+                 quorate-keyspace header, host name and client certificate must agree"
             ))),
         }
     }
@@ -119,7 +122,7 @@ pub fn domain(text: &str) -> Result<String, String> {
     let is_label = |label: &str| is_keyspace_name(label) || label == "default";
     match domain.split('.').all(is_label) {
         true => Ok(domain),
-        false => Err(format!("{text:?} is no domain")),
+        false => Err(format!("{text:?} is not a valid domain name")),
     }
 }
 

@@ -28,7 +28,8 @@ where
         async move {
             let lent = lent?;
             let Some(rest) = lent.take() else {
-                let text = "quorate: the answer was not taken in time";
+                let text = "quorate: the client did not read the response in time; read faster or \
+                            request less data";
                 return Some((Err(Status::resource_exhausted(text)), None));
             };
             match make(node.clone(), rest).await {

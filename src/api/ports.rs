@@ -75,8 +75,8 @@ fn etcd_knocks(headers: &HeaderMap) {
         "remote-peer-version" = said("x-server-version"),
         "remote-peer-urls" = said("x-peerurls"),
         "left-out" = left_out,
-        "an etcd member tries to reach this one as its peer; members of one cluster are all etcd or \
-         all quorate: move the data with a snapshot or \"etcdctl make-mirror\""
+        "an etcd member tried to connect as a peer, but etcd and Quorate members cannot be mixed \
+         in one cluster; migrate the data with a snapshot or \"etcdctl make-mirror\""
     );
 }
 

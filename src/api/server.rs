@@ -281,7 +281,10 @@ pub fn open(endpoints: &[Endpoint], options: &ServerOptions) -> io::Result<Vec<O
         let is_same = |other: &&Endpoint| other.url.authority() == address;
         if let Some(other) = endpoints[..at].iter().find(is_same) {
             if other.keyspace != endpoint.keyspace {
-                let text = format!("{} is another keyspace's port already", endpoint.url);
+                let text = format!(
+                    "{} is already used by another keyspace; give each keyspace its own port",
+                    endpoint.url
+                );
                 return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
             }
             continue;

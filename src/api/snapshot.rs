@@ -76,6 +76,8 @@ pub async fn stream(
     let mut image = Image::from(contents);
     if let Some(listed) = node.root().catalogue.groups.get(&of.group()) {
         image.describe_export(listed);
+    } else if of.is_default() {
+        image.describe_default_export();
     }
     Ok(send(node, image, place))
 }
@@ -127,7 +129,8 @@ async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::SnapshotResponse, Re
     let growth_bytes = node.spare_bytes().saturating_sub(rest.spare_bytes);
     if growth_bytes > GROWTH_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
-            "quorate: the snapshot was taken too slowly: the store has grown by {} MB meanwhile",
+            "quorate: snapshot aborted because the client read it too slowly: the store grew by \
+             {} MB during the download; retry over a faster connection or with fewer writes",
             growth_bytes >> 20
         )));
     }

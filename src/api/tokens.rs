@@ -156,7 +156,7 @@ mod tests {
         let error = |method, private: Option<&[u8]>, public: Option<&[u8]>| {
             Jwt::new(method, private, public, 1).err().expect("refused")
         };
-        assert!(error("none", None, None).contains("not known"));
+        assert!(error("none", None, None).contains("unknown sign-method"));
         assert!(error("RS256", None, None).contains("priv-key or pub-key is needed"));
         assert!(error("ES256", None, Some(b"no key")).contains("pub-key: no public key"));
         assert!(error("HS256", None, Some(b"x")).contains("priv-key is needed"));

@@ -172,11 +172,11 @@ impl Export {
             let error = match sent {
                 Some(Ok(())) => continue,
                 Some(Err(status)) => status.to_string(),
-                None => "it does not answer".to_string(),
+                None => "the request timed out".to_string(),
             };
             let lost = self.dropped.swap(0, Ordering::Relaxed) + count;
             let address = &self.options.address;
-            tracing::warn!(address, lost, error, "the collector of traces did not take them");
+            tracing::warn!(address, lost, error, "failed to export spans to the trace collector");
         }
     }
 

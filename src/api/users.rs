@@ -74,7 +74,7 @@ impl AuthService {
             let hash = user.and_then(|user| user.password_hash.clone());
             let (is_without, cost) = (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
             if !password::is_right(&self.node, password.to_owned(), hash, cost).await? {
-                tracing::warn!(user = name, "a wrong password");
+                tracing::warn!(user = name, "authentication failed: invalid user name or password");
                 let error =
                     if is_without { ApiError::NoPasswordUser } else { ApiError::AuthFailed };
                 return Err(error.into());

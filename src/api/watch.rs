@@ -5,6 +5,7 @@
 //! that are made once for all watchers of a thread.
 
 use super::caller::Credentials;
+use super::errors::in_keyspace;
 use super::front::{LeaderLost, leader_lost};
 use super::header::header;
 use super::proto::etcdserverpb as pb;
@@ -185,7 +186,7 @@ impl Session {
             node.auth().check_range(caller.as_ref(), Need::Read, &range)
         };
         checked.await.map_err(|error| {
-            let status = Status::from(error);
+            let status = in_keyspace(node, error);
             let revision = node.view().revision();
             WatchFrame {
                 header: Some(header(node, revision)),

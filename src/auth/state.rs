@@ -320,10 +320,10 @@ impl AuthState {
         let mut users = Vec::new();
         for (key, value) in rows {
             let (key, value) = (&mut Reader::new(&key), &mut Reader::new(&value));
-            let unknown = key.error("a known row of users and roles");
+            let unknown = key.error("a valid user or role record");
             match key.u8("row tag")? {
                 CONFIG => {
-                    state.enabled = value.bool("whether users count")?;
+                    state.enabled = value.bool("auth-enabled flag")?;
                     state.revision = value.varint("auth revision")?;
                 }
                 USER => users.push((key.string("user name")?, decode_user(value)?)),
@@ -400,7 +400,7 @@ fn encode_role(role: &Role) -> Bytes {
 
 fn decode_role(r: &mut Reader<'_>) -> Result<Role, DecodeError> {
     let permission = |r: &mut Reader<'_>| {
-        let unknown = r.error("a known kind of permission");
+        let unknown = r.error("a valid permission type");
         let kind = match r.u8("permission kind")? {
             0 => PermissionKind::Read,
             1 => PermissionKind::Write,

@@ -71,11 +71,11 @@ impl Changes {
     /// All of it, or what is wrong with it.
     pub fn decode(bytes: &Bytes) -> Result<Changes, DecodeError> {
         let mut rest = BytesMut::from(&bytes[..]);
-        let cut = DecodeError { what: "end of the changes", offset: bytes.len() };
+        let cut = DecodeError { what: "the end marker of the change list", offset: bytes.len() };
         let mut next = || split_frame(&mut rest, limits::FRAME_BYTES_MAX)?.ok_or(cut);
         let head = next()?;
         let r = &mut Reader::new(&head);
-        let unknown = r.error("changes in a format that this build knows");
+        let unknown = r.error("a change list in a supported format");
         if r.raw(MAGIC.len(), "magic")?[..] != MAGIC[..] || r.varint("format")? != FORMAT {
             return Err(unknown);
         }
@@ -83,7 +83,7 @@ impl Changes {
         loop {
             let frame = next()?;
             let r = &mut Reader::new(&frame);
-            let unordered = r.error("revisions in order");
+            let unordered = r.error("revisions in ascending order");
             let revision = r.varint("revision")?;
             if revision == 0 {
                 let count = r.varint("count of changes")?;

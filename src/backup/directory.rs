@@ -109,7 +109,7 @@ impl EtcdDirectory {
         let index = meta.get(rows::CONSISTENT_INDEX).and_then(|value| value[..].try_into().ok());
         let members = state.rows("members")?.into_values().map(|row| rows::to_member(&row));
         let members: Option<Vec<Member>> = members.collect();
-        let members = members.ok_or_else(|| state.wrong("members", "a member"))?;
+        let members = members.ok_or_else(|| state.wrong("members", "a member record"))?;
         Ok(EtcdDirectory {
             cluster: ClusterId(metadata.cluster),
             node: NodeId(metadata.node),
@@ -145,7 +145,7 @@ fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
         let mut at = 0;
         while let Some(head) = bytes[at..].first_chunk::<8>().filter(|head| **head != [0; 8]) {
             let damaged =
-                || StorageError::corrupt(&path, at as u64, "an entry of a log", "another");
+                || StorageError::corrupt(&path, at as u64, "a WAL record", "invalid data");
             let length = u64::from_le_bytes(*head);
             // The top byte says how much padding there is, if it has its highest bit.
             let padding = if length >> 63 == 1 { ((length >> 56) & 7) as usize } else { 0 };

@@ -50,11 +50,20 @@ impl Image {
         self.record(GroupId::ROOT, listed, Coverage::Complete);
     }
 
+    /// Records that this image is an export of the default keyspace. Without a manifest row, readers
+    /// would take the file for an earlier release's snapshot of a whole cluster.
+    pub(crate) fn describe_default_export(&mut self) {
+        self.record_default(Coverage::Complete);
+    }
+
     /// Records that no quorum confirmed the default keyspace's state.
     pub fn mark_default_unconfirmed(&mut self) {
+        self.record_default(Coverage::Unconfirmed);
+    }
+
+    fn record_default(&mut self, coverage: Coverage) {
         let keyspace = KeyspaceInfo { name: DEFAULT_KEYSPACE.into(), ..KeyspaceInfo::default() };
-        let listed = Listed { keyspace, ..Listed::default() };
-        self.record(GroupId::ROOT, &listed, Coverage::Unconfirmed);
+        self.record(GroupId::ROOT, &Listed { keyspace, ..Listed::default() }, coverage);
     }
 
     /// Adds a named keyspace from a local replica, which a quorum may have confirmed as current.
@@ -101,6 +110,8 @@ impl Image {
         let mut image = Image::from(contents);
         if let Some(listed) = store.applier().root().catalogue.groups.get(&group) {
             image.describe_export(listed);
+        } else if group == GroupId::ROOT {
+            image.describe_default_export();
         }
         Some(image)
     }
@@ -117,13 +128,14 @@ impl Image {
             eligible.max_by_key(|(_, store)| store.log_position(group))
         };
         let Some((first, base)) = newest(GroupId::ROOT, &|_| true) else {
-            return Err(RestoreError::NoSource("no data directory is given".into()));
+            return Err(RestoreError::NoSource("no data directory was specified".into()));
         };
         base.check_initialized()?;
         let cluster = |store: &StoreSource| store.applier().store().identity().cluster;
         if let Some(other) = stores.iter().find(|store| cluster(store) != cluster(base)) {
             return Err(RestoreError::NoSource(format!(
-                "{} belongs to cluster {} and {} to cluster {}: give directories of one cluster",
+                "{} belongs to cluster {} and {} to cluster {}: specify data directories of one \
+                 cluster",
                 base.applier().store().path().display(),
                 cluster(base),
                 other.applier().store().path().display(),

@@ -101,8 +101,8 @@ impl Manifest {
         let unconfirmed = self.0.values().filter(|entry| entry.coverage == Coverage::Unconfirmed);
         let warning = |entry: &Entry| {
             format!(
-                "keyspace {:?} had no quorum when the snapshot was taken; it is one replica's state \
-                 and may lack acknowledged writes",
+                "keyspace {:?} had no quorum when the snapshot was taken; its data comes from a \
+                 single replica and may lack acknowledged writes",
                 entry.info.name
             )
         };
@@ -125,7 +125,7 @@ fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
 impl Snapshot {
     pub(super) fn manifest(&self) -> Result<Manifest, RestoreError> {
         let entries = self.rows(BUCKET)?.into_iter().map(|(key, value)| {
-            decode(&key, value).ok_or_else(|| self.wrong(BUCKET, "a keyspace's description"))
+            decode(&key, value).ok_or_else(|| self.wrong(BUCKET, "keyspace metadata"))
         });
         entries.collect::<Result<_, _>>().map(Manifest)
     }

@@ -40,8 +40,10 @@ impl Snapshot {
     ) -> Result<Pieces<'_>, RestoreError> {
         let (compact_revision, _) = self.compaction(group)?;
         if let Some(until) = until.filter(|until| *until < compact_revision) {
-            let why =
-                format!("revision {until} has been compacted: the oldest is {compact_revision}");
+            let why = format!(
+                "revision {until} has been compacted: the oldest available revision is \
+                 {compact_revision}"
+            );
             return Err(RestoreError::NoSource(why));
         }
         let bucket = bucket_of(group, "key");
@@ -89,7 +91,10 @@ impl Pieces<'_> {
             let Some(until) = self.until.filter(|until| *until > self.newest) else {
                 return Ok(());
             };
-            let why = format!("revision {until} is a future one: the newest is {}", self.newest);
+            let why = format!(
+                "revision {until} is a future revision: the newest available revision is {}",
+                self.newest
+            );
             return Err(RestoreError::NoSource(why));
         };
         let version = self.snapshot.version(&self.bucket, &key, value)?;

@@ -69,7 +69,8 @@ pub fn open_with(
 ) -> Result<Source, RestoreError> {
     if disk.list(path).is_ok() {
         return Err(RestoreError::NoSource(format!(
-            "{} is a directory: name a snapshot file, or the member/snap/db of a data directory",
+            "{} is a directory: specify a snapshot file, or the file member/snap/db in a data \
+             directory",
             path.display()
         )));
     }
@@ -224,7 +225,7 @@ impl Snapshot {
         RestoreError::SourceDamaged {
             file: self.file.path().display().to_string(),
             offset: 0,
-            what: format!("bucket {bucket}: expected {expected}, found other bytes"),
+            what: format!("bucket {bucket}: expected {expected}, found invalid data"),
         }
     }
 
@@ -302,7 +303,7 @@ impl Snapshot {
                     continue;
                 }
                 if change.revision != revision + 1 {
-                    return Err(self.wrong("key", "every revision after it"));
+                    return Err(self.wrong("key", "consecutive revisions after the snapshot"));
                 }
                 for (key, value) in change.versions {
                     import.push(&(&self.version("key", &key, value)?).into())?;
@@ -330,7 +331,7 @@ impl Snapshot {
             auth: self.users(group)?,
         };
         if compact_revision > revision {
-            return Err(self.wrong("meta", "a compaction within the history"));
+            return Err(self.wrong("meta", "a compact revision no later than the current revision"));
         }
         Ok(import.finish(state)?)
     }
@@ -356,14 +357,14 @@ impl Snapshot {
     ) -> Result<Version, RestoreError> {
         let found = rows::to_revision(key).zip(KeyValueRow::decode(value).ok());
         let Some(((main, sub, is_tombstone), row)) = found else {
-            return Err(self.wrong(bucket, "a version of a key"));
+            return Err(self.wrong(bucket, "a key-value record"));
         };
         // Revisions that a restore has skipped end in a version of no key, which has nothing else.
         let is_sound = is_tombstone
             || row.key.is_empty()
             || row.version >= 1 && (1..=main).contains(&row.create_revision);
         if !is_sound {
-            return Err(self.wrong(bucket, "a version's numbers"));
+            return Err(self.wrong(bucket, "a valid version and create revision"));
         }
         Ok(Version {
             revision: Revision::new(main, sub),
@@ -407,7 +408,8 @@ impl RestoreSource for Snapshot {
     }
 
     fn warnings(&self) -> Result<Vec<String>, RestoreError> {
-        let mut warnings = self.manifest()?.warnings();
+        let manifest = self.manifest()?;
+        let mut warnings = manifest.warnings();
         warnings.extend(self.etcd_wal.as_ref().map(|dir| {
             format!(
                 "etcd's WAL in {} is not replayed: if etcd crashed, its last writes are missing; \
@@ -415,9 +417,10 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
-        // etcd records its cluster version, and this release the time.
+        // etcd records its cluster version. This release records the time, or in an export a manifest.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
-        if self.sum.is_there && !has_time && self.rows("cluster")?.is_empty() {
+        if self.sum.is_there && !has_time && manifest.is_empty() && self.rows("cluster")?.is_empty()
+        {
             warnings.push(
                 "this snapshot is from an earlier release of Quorate, which left out keyspaces that \
                  were placed on other members; if the cluster had any, restore them from their exports"

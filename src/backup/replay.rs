@@ -124,7 +124,9 @@ impl Replay {
         };
         if !is_next {
             let missing = self.revision + 1;
-            return Err(RestoreError::NoSource(format!("revision {missing} is missing")));
+            return Err(RestoreError::NoSource(format!(
+                "revision {missing} is missing from the backup"
+            )));
         }
         match &version {
             Some(version) => self.revision = version.revision.main,

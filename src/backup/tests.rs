@@ -210,8 +210,8 @@ fn a_snapshot_that_was_damaged_or_cut_is_refused() {
     let mut flipped = whole.clone();
     flipped[..512].fill(0);
     assert!(text(&flipped).starts_with("expected sha256"), "{}", text(&flipped));
-    assert!(text(b"#!/bin/sh").contains("is no snapshot"));
-    assert!(text(&[]).contains("is no snapshot"));
+    assert!(text(b"#!/bin/sh").contains("is not an etcd or Quorate snapshot"));
+    assert!(text(&[]).contains("is not an etcd or Quorate snapshot"));
 }
 
 #[test]

@@ -48,12 +48,12 @@ impl Reader {
             StorageError::corrupt(file.path(), offset, expected, found)
         };
         let Some(meta) = newest else {
-            return Err(corrupt(0, "a bbolt file", "other bytes".into()));
+            return Err(corrupt(0, "a bbolt file", "no valid meta page".into()));
         };
         let page_bytes = meta.page_bytes as usize;
         if !page_bytes.is_power_of_two() || !(PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes)
         {
-            return Err(corrupt(0, "a page size", page_bytes.to_string()));
+            return Err(corrupt(0, "a valid page size", page_bytes.to_string()));
         }
         match meta.pages.checked_mul(page_bytes as u64) {
             Some(all) if all <= len => Ok(Reader { file, page_bytes, meta, root: Arc::default() }),
@@ -99,7 +99,7 @@ impl Reader {
         };
         let (_, value, flags) = &buckets[at];
         if flags & IS_BUCKET == 0 || value.len() < BUCKET_BYTES {
-            return Err(self.corrupt(self.meta.root, "a bucket", "another value"));
+            return Err(self.corrupt(self.meta.root, "a bucket", "a value that is not a bucket"));
         }
         let root = u64_at(value, 0);
         if root != 0 {
@@ -107,7 +107,7 @@ impl Reader {
         }
         let page = self.parse(0, value.slice(BUCKET_BYTES..))?;
         if !page.is_leaf {
-            return Err(self.corrupt(self.meta.root, "a leaf in place", "a branch"));
+            return Err(self.corrupt(self.meta.root, "an inline leaf page", "a branch page"));
         }
         Ok(Cursor { reader: self.clone(), path: vec![page], last: None })
     }
@@ -129,7 +129,7 @@ impl Reader {
 
     fn page(&self, id: u64) -> Result<Page, StorageError> {
         if !(FIRST_PAGE..self.meta.pages).contains(&id) {
-            let expected = format!("a page below {}", self.meta.pages);
+            let expected = format!("a page ID below {}", self.meta.pages);
             return Err(self.corrupt(self.meta.root, &expected, format!("page {id}")));
         }
         let offset = id * self.page_bytes as u64;
@@ -142,7 +142,11 @@ impl Reader {
         }
         let end = id + 1 + u64::from(header.overflow);
         if end > self.meta.pages {
-            return Err(self.corrupt(id, "a page that ends within the file", "a longer one"));
+            return Err(self.corrupt(
+                id,
+                "a page that ends within the file",
+                "a page that extends past its end",
+            ));
         }
         if header.overflow > 0 {
             bytes.resize((end - id) as usize * self.page_bytes, 0);
@@ -154,16 +158,16 @@ impl Reader {
 
     fn parse(&self, id: u64, bytes: Bytes) -> Result<Page, StorageError> {
         let Some(header) = bytes.first_chunk().map(PageHeader::decode) else {
-            return Err(self.corrupt(id, "a page", "fewer bytes"));
+            return Err(self.corrupt(id, "a page header", "truncated data"));
         };
         let is_leaf = header.flags == LEAF;
         let count = usize::from(header.count);
         if !is_leaf && header.flags != BRANCH {
             let found = format!("a page with flags {:#x}", header.flags);
-            return Err(self.corrupt(id, "a leaf or a branch", found));
+            return Err(self.corrupt(id, "a leaf or branch page", found));
         }
         if PAGE_HEADER_BYTES + count * ELEMENT_BYTES > bytes.len() {
-            return Err(self.corrupt(id, "room for the page's elements", "the end of the page"));
+            return Err(self.corrupt(id, "space for the page's elements", "the end of the page"));
         }
         Ok(Page { id, end: id + 1 + u64::from(header.overflow), bytes, is_leaf, count, next: 0 })
     }
@@ -221,7 +225,7 @@ impl Cursor {
         match self.next_flagged()? {
             Some((_, _, flags)) if flags & IS_BUCKET != 0 => {
                 let at = self.path.last().map_or(0, |page| page.id);
-                Err(self.reader.corrupt(at, "an entry", "a bucket within a bucket"))
+                Err(self.reader.corrupt(at, "a key-value entry", "a nested bucket"))
             }
             found => Ok(found.map(|(key, value, _)| (key, value))),
         }
@@ -242,12 +246,20 @@ impl Cursor {
             }
             let id = page.id;
             let Some(entry) = page.entry(nth) else {
-                return Err(self.reader.corrupt(id, "an entry within its page", "another place"));
+                return Err(self.reader.corrupt(
+                    id,
+                    "an entry within its page",
+                    "an entry outside the page",
+                ));
             };
             let is_first = self.last.is_none();
             let last = self.last.get_or_insert_default();
             if !is_first && last[..] >= entry.0[..] {
-                return Err(self.reader.corrupt(id, "keys in ascending order", "another order"));
+                return Err(self.reader.corrupt(
+                    id,
+                    "keys in ascending order",
+                    "a key out of order",
+                ));
             }
             last.clear();
             last.extend_from_slice(&entry.0);
@@ -258,14 +270,18 @@ impl Cursor {
 
     fn descend(&mut self, id: u64) -> Result<(), StorageError> {
         if self.path.iter().any(|above| (above.id..above.end).contains(&id)) {
-            return Err(self.reader.corrupt(id, "a page of its own", "one from further up"));
+            return Err(self.reader.corrupt(id, "a child page", "a reference to an ancestor page"));
         }
         let page = self.reader.page(id)?;
         if self.path.iter().any(|above| (page.id..page.end).contains(&above.id)) {
-            return Err(self.reader.corrupt(id, "a page of its own", "one with others inside"));
+            return Err(self.reader.corrupt(
+                id,
+                "a child page",
+                "a page that overlaps an ancestor page",
+            ));
         }
         if page.count == 0 {
-            return Err(self.reader.corrupt(id, "a page with elements", "an empty one"));
+            return Err(self.reader.corrupt(id, "a page with elements", "an empty page"));
         }
         self.path.push(page);
         Ok(())

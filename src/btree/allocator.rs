@@ -517,14 +517,24 @@ impl StoredMap {
             if image[0] == magic && u32_at(image, 4) == number {
                 return Ok(());
             }
-            Err(pager.corrupt(at.offset(), format!("{what} {number}"), "other bytes".into()))
+            Err(pager.corrupt(at.offset(), format!("{what} {number}"), "invalid data".into()))
         };
         let room = (image.len() - HEADER_BYTES) / PageRef::BYTES;
         if meta.chunks > room as u64 {
             let found = format!("{} chunks", meta.chunks);
-            return Err(pager.corrupt(index.offset(), format!("at most {room} chunks"), found));
+            return Err(pager.corrupt(
+                index.offset(),
+                format!("at most {room} free-space map chunks"),
+                found,
+            ));
         }
-        check(&image, INDEX_MAGIC, meta.chunks as u32, &index, "the index of chunks")?;
+        check(
+            &image,
+            INDEX_MAGIC,
+            meta.chunks as u32,
+            &index,
+            "a free-space map index with chunk count",
+        )?;
         for chunk in 0..meta.chunks as usize {
             let at = PageRef::decode(&image[HEADER_BYTES + PageRef::BYTES * chunk..]);
             if at.page == 0 {
@@ -532,7 +542,7 @@ impl StoredMap {
                 continue;
             }
             let bits = pager.read_extent(&at)?;
-            check(&bits, CHUNK_MAGIC, chunk as u32, &at, "chunk")?;
+            check(&bits, CHUNK_MAGIC, chunk as u32, &at, "free-space map chunk")?;
             let first = chunk as u64 * CHUNK_PAGES;
             for (i, word) in bits[HEADER_BYTES..PAGE_BYTES].as_chunks().0.iter().enumerate() {
                 let mut word = u64::from_le_bytes(*word);
@@ -545,8 +555,12 @@ impl StoredMap {
         }
         let pages = pager.file_pages.load(Ordering::Acquire);
         if map.used.top() > pages {
-            let found = format!("a used page {}", map.used.top() - 1);
-            return Err(pager.corrupt(index.offset(), format!("pages below {pages}"), found));
+            let found = format!("page {} marked as used", map.used.top() - 1);
+            return Err(pager.corrupt(
+                index.offset(),
+                format!("page numbers below {pages}"),
+                found,
+            ));
         }
         Ok(map)
     }

@@ -122,7 +122,8 @@ impl Buffered {
     }
 
     fn damaged(&self) -> StorageError {
-        let expected = format!("a live key of group {} for a value that waits", self.tree.group());
+        let expected =
+            format!("a live key in Raft group {} for a buffered update", self.tree.group());
         self.tree.view().pager().corrupt(0, expected, "none".into())
     }
 }

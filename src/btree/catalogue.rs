@@ -132,8 +132,8 @@ fn read_below(
     into: &mut Catalogue,
 ) -> Result<(), StorageError> {
     let Some(left) = pages_left.checked_sub(u64::from(at.pages.max(1))) else {
-        let found = "pages that are reached twice".into();
-        return Err(pager.corrupt(at.offset(), "a tree of the catalogue".into(), found));
+        let found = "pages that are referenced twice".into();
+        return Err(pager.corrupt(at.offset(), "a valid catalogue tree".into(), found));
     };
     *pages_left = left;
     let node: Node = pager.read(at, level)?;
@@ -155,7 +155,11 @@ fn read_below(
         };
         if known.is_none() {
             let found = format!("entry {i} of the catalogue page is {key:02x?}");
-            return Err(pager.corrupt(at.offset(), "a tree's root or a meta".into(), found));
+            return Err(pager.corrupt(
+                at.offset(),
+                "a tree root or Raft group metadata".into(),
+                found,
+            ));
         }
     }
     Ok(())

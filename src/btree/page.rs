@@ -533,7 +533,7 @@ impl Slotted {
             Err((format!("{what} {expected}"), format!("{what} {found}")))
         };
         if buf.len() < HEADER_BYTES || buf[0] != NODE_MAGIC {
-            return Err(("a node page".into(), "other bytes".into()));
+            return Err(("a B-tree node".into(), "invalid data".into()));
         }
         if buf[1] != level {
             return wrong("level", u64::from(level), u64::from(buf[1]));
@@ -547,7 +547,11 @@ impl Slotted {
         let (count, heap) = (u32_at(&buf, 4) as usize, u32_at(&buf, 24) as usize);
         let room = buf.len() - HEADER_BYTES;
         if count == 0 || count > room / SLOT_BYTES || heap > room - SLOT_BYTES * count {
-            return wrong("at most bytes", room as u64, (SLOT_BYTES * count + heap) as u64);
+            return wrong(
+                "a node size in bytes of at most",
+                room as u64,
+                (SLOT_BYTES * count + heap) as u64,
+            );
         }
         let (mut live, mut bytes) = (0, 0);
         for i in 0..count {
@@ -570,10 +574,10 @@ impl Slotted {
             }
         }
         if bytes != heap {
-            return wrong("bytes of entries", heap as u64, bytes as u64);
+            return wrong("entry byte count", heap as u64, bytes as u64);
         }
         if live != u32_at(&buf, 28) as usize {
-            return wrong("live entries", live as u64, u64::from(u32_at(&buf, 28)));
+            return wrong("live entry count", live as u64, u64::from(u32_at(&buf, 28)));
         }
         Ok(Slotted { buf, count, heap, dead: 0, live })
     }

@@ -90,7 +90,9 @@ pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
     let listed = catalogue::read(&store.pager, &meta);
     if let Some(listed) = verifier.report.note(listed)? {
         if listed.trees.keys().ne(stored.keys()) {
-            verifier.report.problem(0, "the catalogue in the file is not the one in use".into());
+            verifier
+                .report
+                .problem(0, "the catalogue on disk differs from the one in memory".into());
         }
         for root in listed.trees.values() {
             let Some(at) = root.page() else { continue };
@@ -109,7 +111,7 @@ pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
 impl Verifier<'_> {
     fn compare(&mut self, at: &PageRef, what: &str, noted: u64, found: u64) {
         if noted != found {
-            let line = format!("{found} {what} where {noted} are noted");
+            let line = format!("found {found} {what}, but {noted} are recorded");
             self.report.problem(at.offset(), line);
         }
     }
@@ -122,7 +124,10 @@ impl Verifier<'_> {
         match Meta::decode(&bytes[..read], meta.page()) {
             Ok(found) if found == *meta || found.checkpoint > meta.checkpoint => {}
             Ok(found) => {
-                let line = format!("checkpoint {} is not the one in use", found.checkpoint);
+                let line = format!(
+                    "the meta page on disk (checkpoint {}) differs from the one in use",
+                    found.checkpoint
+                );
                 self.report.problem(offset, line);
             }
             Err(what) => self.report.problem(offset, what),
@@ -135,13 +140,16 @@ impl Verifier<'_> {
         let pages: Range<u64> = at.page..at.page.saturating_add(u64::from(at.pages));
         let inside = self.store.pager.file_pages.load(std::sync::atomic::Ordering::Acquire);
         if at.page < META_PAGES || pages.end > inside {
-            let line = format!("a reference to pages {pages:?} of {inside}");
+            let line = format!(
+                "pages {pages:?} are referenced, but are not data pages of this file of {inside} \
+                 pages"
+            );
             self.report.problem(at.offset(), line);
             return false;
         }
         let again = pages.clone().any(|page| self.seen.get(page));
         if again {
-            self.report.problem(at.offset(), format!("pages {pages:?} are reached twice"));
+            self.report.problem(at.offset(), format!("pages {pages:?} are referenced twice"));
             return false;
         }
         for page in pages {
@@ -206,14 +214,15 @@ impl Verifier<'_> {
         }
         for page in 0..self.seen.top().max(map.used.top()) {
             let what = match (self.seen.get(page), map.used.get(page)) {
-                (true, false) => "is reached but free",
-                (false, true) => "is in use but never reached",
+                (true, false) => "is referenced but marked as free",
+                (false, true) => "is marked as used but not referenced",
                 _ => continue,
             };
             self.report.problem(page * PAGE_BYTES as u64, format!("page {page} {what}"));
         }
         if map.used.count() != meta.used {
-            let line = format!("{} pages in use where {} are noted", map.used.count(), meta.used);
+            let line =
+                format!("{} pages are in use, but {} are recorded", map.used.count(), meta.used);
             self.report.problem(0, line);
         }
         Ok(())

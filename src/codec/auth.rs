@@ -65,7 +65,7 @@ pub(super) fn encode_auth(command: &AuthCommand, out: &mut BytesMut) {
 }
 
 pub(super) fn decode_auth(r: &mut Reader<'_>) -> Result<AuthCommand, DecodeError> {
-    let unknown = r.error("known command about users and roles");
+    let unknown = r.error("a known auth command");
     let user = |r: &mut Reader<'_>| r.string("user name");
     let role = |r: &mut Reader<'_>| r.string("role name");
     Ok(match r.u8("auth command tag")? {
@@ -89,7 +89,7 @@ pub(super) fn decode_auth(r: &mut Reader<'_>) -> Result<AuthCommand, DecodeError
         ROLE_DELETE => AuthCommand::RoleDelete { role: role(r)? },
         ROLE_GRANT_PERMISSION => {
             let role = role(r)?;
-            let kind = r.variant("permission kind", "known kind of permission")?;
+            let kind = r.variant("permission kind", "a known permission type")?;
             let permission = Permission { kind, range: decode_range_of_keys(r)? };
             AuthCommand::RoleGrantPermission { role, permission }
         }

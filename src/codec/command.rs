@@ -193,7 +193,7 @@ fn encode_lease_leader(leader: Option<LeaseLeader>, out: &mut BytesMut) {
 }
 
 fn decode_lease_leader(r: &mut Reader<'_>) -> Result<Option<LeaseLeader>, DecodeError> {
-    let unknown = r.error("who speaks of a lease");
+    let unknown = r.error("lease command origin");
     let known = r.u8("leader flag")?;
     if known == NO_LEADER {
         return Ok(None);
@@ -331,7 +331,7 @@ fn decode_root(tag: u8, r: &mut Reader<'_>) -> Result<Option<RootCommand>, Decod
         LIMIT_KEYSPACE => RootCommand::LimitKeyspace {
             group: GroupId(r.varint("group id")?),
             limits: r.list(2, "limits", |r| {
-                Ok((r.variant("limit", "a known limit")?, r.varint("its bound")?))
+                Ok((r.variant("limit", "a known limit")?, r.varint("limit value")?))
             })?,
         },
         CHANGE_KEYSPACE => RootCommand::ChangeKeyspace {
@@ -447,10 +447,10 @@ fn decode_range(r: &mut Reader<'_>) -> Result<RangeRequest, DecodeError> {
         serializable,
         keys_only,
         count_only,
-        min_mod_revision: r.zigzag("least mod revision")?,
-        max_mod_revision: r.zigzag("greatest mod revision")?,
-        min_create_revision: r.zigzag("least create revision")?,
-        max_create_revision: r.zigzag("greatest create revision")?,
+        min_mod_revision: r.zigzag("minimum mod revision")?,
+        max_mod_revision: r.zigzag("maximum mod revision")?,
+        min_create_revision: r.zigzag("minimum create revision")?,
+        max_create_revision: r.zigzag("maximum create revision")?,
     })
 }
 
@@ -475,7 +475,7 @@ fn encode_txn(txn: &TxnRequest, out: &mut BytesMut) {
 
 fn decode_txn(r: &mut Reader<'_>, depth: usize) -> Result<TxnRequest, DecodeError> {
     if depth > limits::TXN_DEPTH_MAX {
-        return Err(r.error("txn nested within bounds"));
+        return Err(r.error("a txn within the nesting limit"));
     }
     Ok(TxnRequest {
         compare: r.list(COMPARE_BYTES_MIN, "compares", decode_compare)?,

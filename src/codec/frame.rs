@@ -46,7 +46,7 @@ pub fn split_frame(buf: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>
     let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
     let crc = u32::from_le_bytes([c0, c1, c2, c3]);
     if len == 0 || len > bytes_max {
-        return Err(DecodeError { what: "frame length within bounds", offset: 0 });
+        return Err(DecodeError { what: "a frame length within the limit", offset: 0 });
     }
     if buf.len() < FRAME_HEADER_BYTES + len {
         return Ok(None);
@@ -54,7 +54,7 @@ pub fn split_frame(buf: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>
     buf.advance(FRAME_HEADER_BYTES);
     let payload = buf.split_to(len).freeze();
     if crc32(&payload) != crc {
-        return Err(DecodeError { what: "frame payload that matches its checksum", offset: 4 });
+        return Err(DecodeError { what: "a frame payload that matches its checksum", offset: 4 });
     }
     Ok(Some(payload))
 }

@@ -36,7 +36,7 @@ pub fn encode_piece(Piece { number, versions, leases, end }: &Piece, out: &mut B
 
 pub fn decode_piece(r: &mut Reader<'_>) -> Result<Piece, DecodeError> {
     Ok(Piece {
-        number: r.varint("piece's number")?,
+        number: r.varint("chunk number")?,
         versions: r.list(7, "versions", |r| {
             Ok(Version {
                 revision: Revision { main: r.zigzag("revision")?, sub: r.zigzag("sub revision")? },
@@ -53,8 +53,9 @@ pub fn decode_piece(r: &mut Reader<'_>) -> Result<Piece, DecodeError> {
             Ok(End {
                 compact_revision: r.zigzag("compact revision")?,
                 skip_revisions: r.zigzag("revisions to skip")?,
-                users: r
-                    .list(2, "users and roles", |r| Ok((r.bytes("row")?, r.bytes("its value")?)))?,
+                users: r.list(2, "users and roles", |r| {
+                    Ok((r.bytes("row")?, r.bytes("user or role record")?))
+                })?,
             })
         })?,
     })

@@ -62,7 +62,10 @@ pub fn decode_placement(r: &mut Reader<'_>) -> Result<Placement, DecodeError> {
         reason: r.variant("reason", "a known reason")?,
         holders: decode_members(r)?,
         natives: decode_members(r)?,
-        left: r.list(2, "former holders", |r| Ok((member(r)?, index(r)?)))?.into_iter().collect(),
+        left: r
+            .list(2, "previous replica members", |r| Ok((member(r)?, index(r)?)))?
+            .into_iter()
+            .collect(),
         moves: r.varint("moves")?,
         mover: Term(r.varint("term")?),
         cleared: (index(r)?, Term(r.varint("term")?)),
@@ -123,7 +126,7 @@ pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
 
 pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
     let group = |r: &mut Reader<'_>| r.varint("group id").map(GroupId);
-    Ok(match r.varint("command of placement")? {
+    Ok(match r.varint("placement command")? {
         1 => PlaceCommand::Create {
             name: r.string("keyspace's name")?,
             quota_bytes: r.varint("quota")?,
@@ -157,6 +160,6 @@ pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
         },
         6 => PlaceCommand::Forgotten { group: group(r)?, member: member(r)?, at: index(r)? },
         7 => PlaceCommand::Weigh { group: group(r)?, weight: weight(r)? },
-        _ => return Err(r.error("a known command of placement")),
+        _ => return Err(r.error("a known placement command")),
     })
 }

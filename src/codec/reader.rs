@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// Bytes that are not what they should be: what was expected, and where in the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no {what} at byte {offset}")]
+#[error("invalid data at byte {offset}: expected {what}")]
 pub struct DecodeError {
     pub what: &'static str,
     pub offset: usize,

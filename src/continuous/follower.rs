@@ -94,7 +94,7 @@ async fn attempt(
     resumes: bool,
 ) -> Result<Infallible, Stop> {
     let stored = shared.journal(|journal, _| journal.state.keyspaces.get(&id).cloned());
-    let stored = stored.ok_or_else(|| Stop::Failed("it has been deleted".to_string()))?;
+    let stored = stored.ok_or_else(|| Stop::Failed("the keyspace has been deleted".to_string()))?;
     let timeout = shared.options.request_timeout;
     let (source, head) = Source::open(client, timeout, id, &stored.settings).await?;
     let follower = Follower {
@@ -108,7 +108,8 @@ async fn attempt(
     };
     follower.check_identity(&head)?;
     if head.revision < stored.revision {
-        return Err(follower.diverged(&format!("it is at revision {}", head.revision), &stored));
+        return Err(follower
+            .diverged(&format!("the cluster is only at revision {}", head.revision), &stored));
     }
     let permit = shared.proofs.acquire().await;
     let resumed = if resumes { follower.resume(&stored).await? } else { None };
@@ -212,7 +213,7 @@ impl Follower<'_> {
             match until(clock, clock.now() + SILENCE, watch.next()).await {
                 Some(batch) => self.record(batch?.ok_or(Stop::Compacted)?).await?,
                 None if self.get(|progress| progress.revision) < expected => {
-                    return Err(Stop::Failed("the watch delivers nothing".to_string()));
+                    return Err(Stop::Failed("the watch stopped delivering events".to_string()));
                 }
                 None if self.is_one_of_many() => {
                     drop(watch);
@@ -418,7 +419,9 @@ impl Follower<'_> {
                 Err(Stop::Failed(why)) if !self.shared.options.once => {
                     if self.get(|progress| progress.base.is_some()) {
                         let name = &self.name;
-                        self.shared.log(&format!("warning: keyspace {name}: no new base: {why}"));
+                        self.shared.log(&format!(
+                            "warning: keyspace {name}: failed to take a new base snapshot: {why}"
+                        ));
                     } else {
                         self.shared.journal(|journal, _| journal.fail(self.id, &why));
                     }

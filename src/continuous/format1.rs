@@ -54,7 +54,7 @@ impl Object {
         let changes = Changes::decode(&location.read(&name).await?);
         let changes = changes.map_err(|error| Error::damaged(&name, error))?;
         if !changes.changes.iter().map(|change| change.revision).eq(self.first..=self.last) {
-            return Err(Error::damaged(&name, "it has other revisions than its name"));
+            return Err(Error::damaged(&name, "its revisions do not match its name"));
         }
         Ok(changes)
     }
@@ -74,8 +74,11 @@ impl Chain<'_> {
     }
 
     pub fn check_whole(&self) -> Result<(), Error> {
-        let missing =
-            |gap| Error::Damaged(format!("revision {gap} is missing, and later ones are there"));
+        let missing = |gap| {
+            Error::Damaged(format!(
+                "revision {gap} is missing from the backup, although later revisions are present"
+            ))
+        };
         self.gap.map(missing).map_or(Ok(()), Err)
     }
 }
@@ -113,9 +116,10 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
         }
     };
     let Some(at) = at else {
-        let oldest = chains.first().map(|it| format!(": the oldest is of {}", describe(it.base)));
+        let oldest =
+            chains.first().map(|it| format!("; the oldest snapshot is from {}", describe(it.base)));
         return Err(Error::Refused(format!(
-            "there is no snapshot from before that{}",
+            "the backup has no snapshot from before the requested point{}",
             oldest.unwrap_or_default()
         )));
     };
@@ -127,7 +131,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
         Target::Revision(revision) if revision > last.last => {
             chain.check_whole()?;
             return Err(Error::Refused(format!(
-                "revision {revision} is not in the backup: it goes up to {} there",
+                "revision {revision} is not in the backup: the closest stored revision before it \
+                 is {}",
                 last.last
             )));
         }

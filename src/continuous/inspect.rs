@@ -151,7 +151,9 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
     for (&(keyspace, base), need) in &needs {
         let object = Name::Base { keyspace, base }.within(&history.name);
         if !history.bases.contains_key(&(keyspace, base)) {
-            return Err(Error::Damaged(format!("{object}, a base of keyspace {need}, is missing")));
+            return Err(Error::Damaged(format!(
+                "{object}, a base snapshot of keyspace {need}, is missing"
+            )));
         }
         if !imported.contains(&location.scratch.join(base::scratch_name(&object))) {
             let file = location.download_base(&object, base.revision).await?;
@@ -230,7 +232,9 @@ async fn check_segments(
             for record in &segment.records {
                 match &record.entry {
                     Some(Entry::Change(change)) => {
-                        change.versions().ok_or_else(|| damaged("it has an invalid change"))?;
+                        change
+                            .versions()
+                            .ok_or_else(|| damaged("it contains an invalid change record"))?;
                         let ranges = stored.entry((record.keyspace, change.chain)).or_default();
                         match ranges.last_mut() {
                             Some((_, last)) if *last + 1 == change.revision => *last += 1,
@@ -238,7 +242,7 @@ async fn check_segments(
                         }
                     }
                     Some(Entry::Users(users)) if users.decode_rows().is_none() => {
-                        return Err(damaged("it has invalid users"));
+                        return Err(damaged("it contains invalid user records"));
                     }
                     _ => {}
                 }

@@ -114,7 +114,8 @@ impl Journal {
     ) -> Journal {
         state.keyspaces.entry(DEFAULT).or_default().settings.name = DEFAULT_KEYSPACE.to_string();
         for keyspace in state.keyspaces.values_mut() {
-            let reason = if keyspace.base.is_some() { NOT_RUNNING } else { "it has no base yet" };
+            let reason =
+                if keyspace.base.is_some() { NOT_RUNNING } else { "it has no base snapshot yet" };
             keyspace.stall.get_or_insert(Stall { since_ms: until_ms, reason: reason.to_string() });
         }
         Journal {
@@ -195,7 +196,7 @@ impl Journal {
                 let new = Liveness { probed: listed_before, confirmed_ms, ..Liveness::default() };
                 self.liveness.insert(id, new);
                 if !was_covered {
-                    let reason = "it has no base yet".to_string();
+                    let reason = "it has no base snapshot yet".to_string();
                     self.record(id, Entry::Stalled(Stall { since_ms: 0, reason }), now);
                 }
             }
@@ -217,7 +218,7 @@ impl Journal {
         if let Some(stall) = &keyspace.stall {
             if had_failed && stall.since_ms > 0 {
                 self.messages
-                    .push(format!("keyspace {} is followed again", keyspace.settings.name));
+                    .push(format!("keyspace {} is being backed up again", keyspace.settings.name));
             }
             self.record(id, Entry::Covered(()), now);
         }
@@ -229,7 +230,7 @@ impl Journal {
         (liveness.is_proving, liveness.is_finished) = (false, false);
         if liveness.problem.replace(problem.to_string()).as_deref() != Some(problem) {
             let name = &self.state.keyspaces[&id].settings.name;
-            self.messages.push(format!("keyspace {name} cannot be followed: {problem}"));
+            self.messages.push(format!("keyspace {name} cannot be backed up: {problem}"));
         }
     }
 
@@ -251,7 +252,7 @@ impl Journal {
         (self.pending_bytes, self.pending_since, self.follows_base) = (0, None, false);
         self.liveness.clear();
         for keyspace in self.state.keyspaces.values_mut() {
-            let reason = "the cluster has a new history".to_string();
+            let reason = "the cluster was re-created or restored".to_string();
             keyspace.stall = Some(Stall { since_ms: self.newest_ms, reason });
         }
     }
@@ -292,9 +293,10 @@ impl Journal {
             }
             (Some(_), _) => return,
             (None, problem) => {
-                let reason = problem.as_deref().unwrap_or("it did not answer in time").to_string();
+                let reason = problem.as_deref().unwrap_or("it did not respond in time").to_string();
                 let name = &keyspace.settings.name;
-                self.messages.push(format!("keyspace {name} is not covered: {reason}"));
+                self.messages
+                    .push(format!("keyspace {name} is not covered by the backup: {reason}"));
                 let since_ms = liveness.confirmed_ms;
                 ((since_ms + 1).clamp(self.from_ms, time_ms), Stall { since_ms, reason })
             }

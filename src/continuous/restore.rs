@@ -62,7 +62,7 @@ pub async fn prepare(location: &Location, selection: &Selection) -> Result<Prepa
 }
 
 pub(super) fn nothing_there() -> Error {
-    Error::Refused("there is no backup of a cluster there".to_string())
+    Error::Refused("no backup of a cluster was found at this location".to_string())
 }
 
 pub(super) async fn choose_history(
@@ -86,8 +86,11 @@ pub(super) async fn choose_history(
             history.read_heartbeats(location).await?;
             return Ok(history);
         }
-        Some(_) => format!("there are {} histories; choose one with --history:", all.len()),
-        None => "there is no backup of such a cluster there; the histories are:".to_string(),
+        Some(_) => {
+            format!("the backup contains {} histories; choose one with --history:", all.len())
+        }
+        None => "no backup matches the requested cluster or history; the available histories are:"
+            .to_string(),
     };
     for history in &mut all {
         // Only the end that is shown depends on it.
@@ -137,15 +140,16 @@ pub(super) async fn prepare_in(
     let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
     if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
         prepared.report.warnings.push(format!(
-            "an earlier release has since backed up the default keyspace to revision {in_format1}; \
-             --to-revision {in_format1} restores that"
+            "an earlier release has since backed up the default keyspace to revision \
+             {in_format1}; use --to-revision {in_format1} to restore that state"
         ));
     }
     if selection.history.is_none() && selection.cluster_id.is_some() {
         let mut others = histories(location).await?;
         others.retain(|it| it.cluster_id() == history.cluster_id() && it.name != history.name);
         if others.iter().any(History::has_base) {
-            let warning = "the cluster has older histories too; --history selects one";
+            let warning = "the backup also has older histories of this cluster; use --history to \
+                           select one";
             prepared.report.warnings.push(warning.to_string());
         }
     }
@@ -160,7 +164,9 @@ async fn latest(
     let Some(run) = history.runs.last() else { return Ok(None) };
     if let Some(problem) = &run.problem {
         let time = format_time(run.until_ms);
-        return Err(Error::Damaged(format!("{problem}; --to-time restores states up to {time}")));
+        return Err(Error::Damaged(format!(
+            "{problem}; use --to-time to restore a state up to {time}"
+        )));
     }
     let point = history.at_time(location, run, run.until_ms).await?;
     match only {
@@ -218,7 +224,7 @@ async fn nearest(
         states.push(format!("{} (revision {revision})", format_time(time_ms)));
     }
     Ok(match states.is_empty() {
-        true => "no time is covered".to_string(),
+        true => "the backup does not cover any point in time".to_string(),
         false => format!("nearest covered: {}", states.join(" and ")),
     })
 }
@@ -236,7 +242,7 @@ async fn not_found(
         let stored = state.keyspaces.values().filter(|it| it.base.is_some());
         let names: Vec<&str> = stored.map(|it| &*it.settings.name).collect();
         return Ok(Error::Refused(match names.is_empty() {
-            true => format!("history {} has no base yet", history.name),
+            true => format!("history {} has no base snapshot yet", history.name),
             false => format!("the backup has no keyspace {name}; it has {}", names.join(", ")),
         }));
     };
@@ -248,13 +254,16 @@ async fn not_found(
             format!("{} is not covered by the backup{what}; {nearest}", format_time(from_ms))
         }
         Target::Revision(revision) if revision > newest => {
-            format!("revision {revision} is not in the backup: it goes up to {newest} there")
+            format!(
+                "revision {revision} is not in the backup: the newest stored revision is {newest}"
+            )
         }
         Target::Revision(revision) => format!(
-            "revision {revision} is not in the backup: there is no snapshot from before that, or it was \
-             compacted before it was read; `backup list` shows what there is"
+            "revision {revision} is not in the backup: it is older than the oldest snapshot, or \
+             was compacted before it could be backed up; run `quorate utl backup list` to see \
+             what can be restored"
         ),
-        Target::Latest => format!("history {} has no base yet", history.name),
+        Target::Latest => format!("history {} has no base snapshot yet", history.name),
     }))
 }
 
@@ -291,7 +300,8 @@ fn shortcomings(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
         };
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
-            "keyspace {name} is not covered; its last stored state is of {since} (revision {revision}): {}",
+            "keyspace {name} is not covered; its last stored state is from {since} (revision \
+             {revision}): {}",
             stall.reason
         );
         found.push((text, needs_consent));
@@ -313,13 +323,13 @@ async fn download(
     chosen.sort_by_key(|(id, keyspace)| (*id != DEFAULT, &keyspace.settings.name));
     let is_possible = chosen.first().is_some_and(|(id, _)| only.is_some() || *id == DEFAULT);
     if !is_possible || !selection.allow_incomplete && shortcomings.iter().any(|it| it.1) {
-        let mut message = format!("the state of {} is incomplete:", format_time(point.time_ms));
+        let mut message = format!("the backup is incomplete at {}:", format_time(point.time_ms));
         message.extend(shortcomings.iter().map(|(text, _)| format!("\n  {text}")));
         if let Ok(nearest) = nearest(location, history, only, point.time_ms).await {
             let _ = write!(message, "\n{nearest}");
         }
         if is_possible {
-            message.push_str("\n--allow-incomplete restores what there is");
+            message.push_str("\npass --allow-incomplete to restore the available data");
         }
         return Err(Error::Refused(message));
     }
@@ -333,7 +343,7 @@ async fn download(
         let object = Name::Base { keyspace: id, base }.within(&history.name);
         if !history.bases.contains_key(&(id, base)) {
             return Err(Error::Damaged(format!(
-                "{object}, the base of keyspace {name}, is missing"
+                "{object}, the base snapshot of keyspace {name}, is missing"
             )));
         }
         let file = location.download_base(&object, base.revision).await?;
@@ -346,8 +356,12 @@ async fn download(
             revision: keyspace.revision,
             compact_revision: keyspace.anchor.map_or(-1, |anchor| anchor.compact_revision),
             leases: keyspace.leases.iter().map(|(id, ttl)| (LeaseId(*id), *ttl)).collect(),
-            users: users
-                .ok_or_else(|| Error::damaged(&history.name, format!("the users of {name}")))?,
+            users: users.ok_or_else(|| {
+                Error::damaged(
+                    &history.name,
+                    format!("the users of keyspace {name} are missing or invalid"),
+                )
+            })?,
         };
         wanted.insert((id, base.chain), (parts.len(), base.revision));
         let (info, replicas) = (keyspace.settings.info(), keyspace.settings.replicas);
@@ -455,8 +469,12 @@ pub(super) async fn download_format1(
                 let Some(last) = wanted.last() else { break };
                 let new = wanted.iter().filter(|change| change.revision > part.target.revision);
                 let new: Option<Vec<Change>> = new.map(|change| format1::convert(change)).collect();
-                let new =
-                    new.ok_or_else(|| Error::damaged(&object.within(history), "a version"))?;
+                let new = new.ok_or_else(|| {
+                    Error::damaged(
+                        &object.within(history),
+                        "it contains an invalid key-value record",
+                    )
+                })?;
                 part.extents.push(spool.append(new)?);
                 (part.target.revision, time_ms) =
                     (part.target.revision.max(last.revision), last.time_ms);
@@ -470,12 +488,13 @@ pub(super) async fn download_format1(
         } else if matches!(selection.target, Target::Revision(it) if only.is_some() && it != base_revision)
         {
             return Err(Error::Refused(format!(
-                "format 1 has keyspace {name} only as of its snapshots"
+                "this backup is in format 1, so keyspace {name} can be restored only to the \
+                 revision of a snapshot"
             )));
         } else {
             report.warnings.push(format!(
-                "keyspace {name} is as of the snapshot of {} (revision {base_revision}): format 1 has none of \
-                 its later changes",
+                "keyspace {name} is restored from the snapshot of {} (revision {base_revision}): \
+                 backup format 1 does not record its later changes",
                 format_time(time_ms)
             ));
         }
@@ -495,8 +514,9 @@ pub(super) async fn download_format1(
         )));
     }
     report.warnings.push(
-        "this state is in format 1, which lacks keyspaces that were created after the snapshot or placed on \
-         other members, replica counts, and the times at which the backup process was down"
+        "this state is stored in backup format 1, which does not record keyspaces created after \
+         the snapshot or placed on other members, replica counts, or the times when the backup \
+         process was down"
             .to_string(),
     );
     Ok(Prepared { report, parts, spool })

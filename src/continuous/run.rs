@@ -118,7 +118,9 @@ pub async fn run(
     let outcome = shared.close();
     let written = until(&*shared.clock, shared.clock.now() + FLUSH_TIMEOUT, shared.flush()).await;
     let written = written.unwrap_or_else(|| {
-        Err(Error::Store(format!("the last changes were not written in {FLUSH_TIMEOUT:?}")))
+        Err(Error::Store(format!(
+            "the final changes could not be written within {FLUSH_TIMEOUT:?}"
+        )))
     });
     if shared.options.once && written.is_ok() && followed.is_ok() {
         shared.prune().await;
@@ -248,7 +250,7 @@ impl Shared {
     fn close(&self) -> Outcome {
         self.with(|inner, now| {
             let Some(journal) = &mut inner.journal else {
-                let why = inner.disconnected.as_deref().unwrap_or("the cluster has not answered");
+                let why = inner.disconnected.as_deref().unwrap_or("the cluster has not responded");
                 return Outcome {
                     unfollowed: vec![(DEFAULT_KEYSPACE.to_string(), why.to_string())],
                 };
@@ -274,7 +276,9 @@ impl Shared {
         let (mut attempt, mut failures, mut has_diverged) = (0, 0, false);
         loop {
             let (stop, endpoints) = match self.connector.endpoints().await {
-                Ok(all) if all.is_empty() => (Stop::Failed("no endpoint is given".to_string()), 0),
+                Ok(all) if all.is_empty() => {
+                    (Stop::Failed("no endpoint was specified".to_string()), 0)
+                }
                 Ok(all) => {
                     let endpoint = &all[attempt % all.len()];
                     let Err(stop) = self.session(endpoint, &mut has_diverged).await;
@@ -395,7 +399,9 @@ impl Shared {
         if let Some(mut history) = all.pop().filter(|_| !has_diverged) {
             match self.stored_state(&mut history).await {
                 Ok(state) => stored = Some((history, state)),
-                Err(Error::Damaged(why)) => self.log(&format!("warning: cannot continue: {why}")),
+                Err(Error::Damaged(why)) => self.log(&format!(
+                    "warning: cannot continue the existing history, so a new one is started: {why}"
+                )),
                 Err(error) => return Err(error),
             }
         }
@@ -429,7 +435,8 @@ impl Shared {
             let mut needed = keyspace.needed_segments().into_iter().flatten();
             if !has_base || !needed.all(|sequence| sequences.contains(&sequence)) {
                 self.log(&format!(
-                    "warning: objects of keyspace {} are missing",
+                    "warning: backup objects of keyspace {} are missing; taking a new base \
+                     snapshot",
                     keyspace.settings.name
                 ));
                 // Without an anchor the chain is not continued.

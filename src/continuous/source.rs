@@ -95,8 +95,9 @@ pub fn is_compacted(status: &Status) -> bool {
 
 /// Whether the server has no keyspaces, or the connection is confined to a named one.
 fn lacks_keyspaces(status: &Status) -> bool {
+    // Releases word `ApiError::OnlyInDefaultKeyspace` differently, but all end it in this way.
     status.code() == Code::Unimplemented
-        || status.message() == Status::from(ApiError::OnlyInDefaultKeyspace).message()
+        || status.message().ends_with("ask in the default keyspace")
 }
 
 impl Source {
@@ -367,7 +368,7 @@ impl Source {
 }
 
 fn ended() -> Status {
-    Status::unavailable("the watch has ended")
+    Status::unavailable("the server closed the watch stream")
 }
 
 pub struct Watch {
@@ -485,5 +486,18 @@ impl UsersPoller {
         }
         let entries = 2 + users.users.len() + roles.roles.len();
         Ok((1 << 63 | u64::from(crc32fast::hash(&shown)), entries as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_a_named_keyspace_connection_in_every_release() {
+        let released = "quorate: this is about the cluster's members: ask in the default keyspace";
+        assert!(lacks_keyspaces(&Status::permission_denied(released)));
+        assert!(lacks_keyspaces(&ApiError::OnlyInDefaultKeyspace.into()));
+        assert!(!lacks_keyspaces(&ApiError::PermissionDenied.into()));
     }
 }

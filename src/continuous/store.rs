@@ -108,7 +108,10 @@ impl Location {
         let mut append = |bytes: &[u8]| {
             if all.len() + bytes.len() > DECOMPRESSED_BYTES_MAX {
                 let limit = DECOMPRESSED_BYTES_MAX >> 20;
-                return Err(Error::damaged(name, format!("it unpacks to more than {limit} MB")));
+                return Err(Error::damaged(
+                    name,
+                    format!("it decompresses to more than {limit} MB"),
+                ));
             }
             all.extend_from_slice(bytes);
             Ok(())

@@ -37,7 +37,8 @@ pub fn claim() -> usize {
             limit,
             clients,
             peers,
-            "file descriptor limit is low: few clients can be served; raise it (ulimit -n)"
+            "file descriptor limit is low, so few clients can connect; raise it with ulimit -n or \
+             LimitNOFILE"
         );
     }
     limit
@@ -83,8 +84,8 @@ impl Room {
         if let Some(left_out) = self.lines.due("") {
             tracing::warn!(
                 "remote-addr" = %from, max, "left-out" = left_out,
-                "too many open {} connections: closed a new one; descriptors are kept for the log \
-                 and the store", self.of
+                "too many open {} connections: closed a new one to keep file descriptors free for \
+                 the WAL and the store; raise the limit with ulimit -n or LimitNOFILE", self.of
             );
         }
         None

@@ -78,7 +78,9 @@ pub fn bind(place: &Place, options: SocketOptions) -> io::Result<Bound> {
 fn bind_tcp(address: &str, options: SocketOptions) -> io::Result<std::net::TcpListener> {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     if matches!(host, "" | "0.0.0.0" | "[::]" | "::") {
-        let port = port.parse().map_err(|_| io::Error::other("the port is no number"))?;
+        let port = port
+            .parse()
+            .map_err(|_| io::Error::other("the port is not a number from 0 to 65535"))?;
         let all = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port);
         return match listen(all, options) {
             // A machine without IPv6.
@@ -90,7 +92,10 @@ fn bind_tcp(address: &str, options: SocketOptions) -> io::Result<std::net::TcpLi
     }
     let all: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
     let first = all.iter().find(|a| a.is_ipv4()).or(all.first());
-    listen(*first.ok_or_else(|| io::Error::other("the name has no address"))?, options)
+    listen(
+        *first.ok_or_else(|| io::Error::other("the host name does not resolve to any address"))?,
+        options,
+    )
 }
 
 fn listen(address: SocketAddr, options: SocketOptions) -> io::Result<std::net::TcpListener> {

@@ -103,14 +103,14 @@ impl Tasks for TokioTasks {
                     if catch_unwind(AssertUnwindSafe(|| parked::run(task))).is_err() {
                         // It was to do what others wait for, and an invariant is broken: as
                         // after a failed write, nothing goes on. Whoever watches starts it anew.
-                        tracing::error!(task = name, "a thread has panicked: the process ends");
+                        tracing::error!(task = name, "a thread panicked; aborting the process");
                         std::process::abort();
                     }
                 };
                 let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run);
                 // Dropping the task is what its owner sees as its end.
                 if let Err(error) = thread {
-                    tracing::error!(task = name, %error, "no thread for a task");
+                    tracing::error!(task = name, %error, "failed to start a thread");
                 }
             }
         }

@@ -673,7 +673,7 @@ impl Applier {
     /// The membership of a fetched state of group 1 takes the place of the old one.
     fn replace_root(&mut self, trees: &mut BTreeMap<TreeKind, Tree>) -> Result<(), StorageError> {
         let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
-            StorageError::corrupt(&self.path, 0, "the membership's tree", "no such tree")
+            StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
         })?;
         self.root = Arc::new(RootState::load(&tree)?);
         self.root_tree = tree;
@@ -724,9 +724,14 @@ impl Applier {
         for info in state.keyspace.view().leases()? {
             if info.granted > state.meta.applied {
                 // No leader could ever end it: see `LeaseLeader`.
-                let found = format!("{} of entry {}", info.id, info.granted);
+                let found = format!("lease {} granted by log entry {}", info.id, info.granted);
                 let path = self.store.path();
-                return Err(StorageError::corrupt(path, 0, "leases of this log", found));
+                return Err(StorageError::corrupt(
+                    path,
+                    0,
+                    "only leases granted by applied log entries",
+                    found,
+                ));
             }
             lease_changes.push(LeaseChange::Granted { id: info.id, ttl_seconds: info.ttl_seconds });
             if info.remaining_seconds > 0 {

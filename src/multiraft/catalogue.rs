@@ -134,7 +134,8 @@ impl Catalogue {
         let mut reader = Reader::new(value);
         match tag {
             GROUP => {
-                let born = decode_members(&mut reader).map_err(|_| "a group without voters")?;
+                let born =
+                    decode_members(&mut reader).map_err(|_| "a Raft group without voters")?;
                 // Groups had no names at first.
                 let keyspace = match reader.remaining() {
                     0 => unnamed(GroupId(id)),
@@ -157,7 +158,7 @@ impl Catalogue {
                 self.sites.insert(NodeId(id), site);
             }
             NEWEST => self.newest = GroupId(id),
-            _ => return Err("an unknown tag"),
+            _ => return Err("an unknown record type"),
         }
         Ok(())
     }

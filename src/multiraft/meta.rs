@@ -79,12 +79,12 @@ impl GroupMeta {
             Ok((FORMAT, meta)) => Ok(meta),
             Ok((format, _)) => Err(StorageError::Mismatch {
                 path: path.to_path_buf(),
-                what: "format of group metas",
+                what: "Raft group metadata format",
                 expected: FORMAT.to_string(),
                 found: format.to_string(),
             }),
             Err::<_, crate::codec::DecodeError>(error) => {
-                Err(StorageError::corrupt(path, 0, "a group's meta", error.what))
+                Err(StorageError::corrupt(path, 0, "Raft group metadata", error.what))
             }
         }
     }

@@ -356,8 +356,9 @@ impl RootState {
         }
         if version > ClusterVersion::LATEST {
             let latest = ClusterVersion::LATEST;
-            let cause =
-                format!("it sets cluster version {version}, and this release supports {latest}");
+            let cause = format!(
+                "it sets cluster version {version}, but this release supports only up to {latest}"
+            );
             return Err(StorageError::UnknownEntry { group: GroupId::ROOT, index: at, cause });
         }
         if version > self.version {
@@ -419,12 +420,12 @@ impl RootState {
         cursor.seek_first()?;
         while let Some((key, value, _live)) = cursor.next()? {
             let damaged = |found: &str| {
-                StorageError::corrupt("member/snap/db", 0, "a row of the membership", found)
+                StorageError::corrupt("member/snap/db", 0, "a membership record", found)
             };
             let Some((tag, id)) = key.split_first() else {
                 return Err(damaged("an empty key"));
             };
-            let number = <[u8; 8]>::try_from(id).map_err(|_| damaged("a key of another form"))?;
+            let number = <[u8; 8]>::try_from(id).map_err(|_| damaged("a malformed key"))?;
             let number = u64::from_be_bytes(number);
             let id = NodeId(number);
             match *tag {
@@ -438,14 +439,17 @@ impl RootState {
                 }
                 DEPARTING => {
                     let departing = decode_context(&value);
-                    root.departing = Some(departing.ok_or_else(|| damaged("an unknown change"))?);
+                    root.departing =
+                        Some(departing.ok_or_else(|| damaged("an unknown membership change"))?);
                 }
                 DOWNGRADE => {
-                    let text = std::str::from_utf8(&value).map_err(|_| damaged("no version"))?;
+                    let text = std::str::from_utf8(&value)
+                        .map_err(|_| damaged("an invalid downgrade version"))?;
                     root.downgrade = text.to_string();
                 }
                 VERSION => {
-                    let bytes = value[..].try_into().map_err(|_| damaged("no cluster version"))?;
+                    let bytes =
+                        value[..].try_into().map_err(|_| damaged("an invalid cluster version"))?;
                     root.version = ClusterVersion(u32::from_le_bytes(bytes));
                     if !(ClusterVersion::V2..=ClusterVersion::LATEST).contains(&root.version) {
                         return Err(damaged(

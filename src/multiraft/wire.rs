@@ -321,7 +321,7 @@ impl NodeMessage {
                 })?,
             },
             10 => NodeMessage::Pulse(Pulse {
-                resting: r.list(3, "resting groups", |r| {
+                resting: r.list(3, "quiesced groups", |r| {
                     let (group, term) = (GroupId(r.varint("group")?), Term(r.varint("term")?));
                     Ok((group, term, LogIndex(r.varint("index")?)))
                 })?,

@@ -128,8 +128,13 @@ impl HistoryRead {
         };
         let record = Record::decode(stored)?;
         if record.value_bytes().is_none() {
-            let expected = "a version with its value";
-            return Err(StorageError::corrupt("keyspace", 0, expected, "one without"));
+            let expected = "a key version with a value";
+            return Err(StorageError::corrupt(
+                "keyspace",
+                0,
+                expected,
+                "a key version without one",
+            ));
         }
         put_key(record.revision, record.tombstone(), key);
         self.told = record.revision.main;

@@ -97,7 +97,12 @@ impl Import {
         };
         if parent.as_ref().is_some_and(|parent| parent.revision >= new.revision) {
             let path = self.store.path();
-            return Err(StorageError::corrupt(path, 0, "revisions in order", "others"));
+            return Err(StorageError::corrupt(
+                path,
+                0,
+                "revisions in ascending order",
+                "a revision out of order",
+            ));
         }
         self.record.clear();
         let parts = new.put(parent.as_ref(), self.compact_revision, &mut self.record);

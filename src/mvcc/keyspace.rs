@@ -181,11 +181,11 @@ impl Keyspace {
         match self.meta.get(META_STATE)? {
             Some(item) => {
                 self.state = State::decode(&item.value)
-                    .ok_or_else(|| bad("a keyspace's counters", "other bytes or format"))?;
+                    .ok_or_else(|| bad("keyspace counters", "invalid data or an unknown format"))?;
                 self.saved = Some(self.counted());
             }
             None if !self.by_rev.is_empty() || !self.leases.is_empty() => {
-                return Err(bad("a keyspace's counters", "data without counters"));
+                return Err(bad("keyspace counters", "data without counters"));
             }
             None => {}
         }
@@ -195,7 +195,10 @@ impl Keyspace {
         if let Some((_, value, _)) = cursor.prev()? {
             let newest = Record::decode(value)?.revision;
             if newest.main > self.state.revision {
-                return Err(bad("counters as new as the data", "a newer revision in the data"));
+                return Err(bad(
+                    "keyspace counters that match the data",
+                    "a newer revision in the data",
+                ));
             }
         }
         let view = self.meta.view();
@@ -206,7 +209,7 @@ impl Keyspace {
             if key.first() != Some(&META_ALARM) {
                 break;
             }
-            alarms.insert(alarm_of(&key).ok_or_else(|| bad("an alarm", "another key"))?);
+            alarms.insert(alarm_of(&key).ok_or_else(|| bad("an alarm record", "an invalid key"))?);
         }
         self.alarms = Arc::new(alarms);
         cursor.seek(&[META_AUTH])?;
@@ -217,7 +220,7 @@ impl Keyspace {
             }
             rows.push((key.slice(1..), value));
         }
-        let auth = AuthState::load(rows).map_err(|error| bad(error.what, "other bytes"))?;
+        let auth = AuthState::load(rows).map_err(|error| bad(error.what, "invalid data"))?;
         self.auth = Arc::new(auth);
         self.next_piece = self.stored_next_piece()?;
         Ok(())

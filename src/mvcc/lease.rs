@@ -49,7 +49,7 @@ impl LeaseInfo {
                 let granted = LogIndex(granted);
                 Ok(LeaseInfo { id, ttl_seconds, remaining_seconds, granted, keys: Vec::new() })
             }
-            _ => Err(StorageError::corrupt("keyspace", 0, "a lease", "other bytes")),
+            _ => Err(StorageError::corrupt("keyspace", 0, "a lease record", "invalid data")),
         }
     }
 }
@@ -112,8 +112,9 @@ impl KeyspaceView {
         cursor.seek_first()?;
         let mut leases = Vec::new();
         while let Some((key, value, _)) = cursor.next()? {
-            let id = lease_of(&key)
-                .ok_or_else(|| StorageError::corrupt("keyspace", 0, "a lease id", "other bytes"))?;
+            let id = lease_of(&key).ok_or_else(|| {
+                StorageError::corrupt("keyspace", 0, "a lease ID", "invalid data")
+            })?;
             leases.push(LeaseInfo::decode(id, &value)?);
         }
         leases.sort_by_key(|lease| lease.id);
@@ -197,7 +198,7 @@ impl Write<'_> {
                     Some(head) if !head.tombstone() && head.lease == *id => self.delete(&head)?,
                     _ => {
                         let expected = format!("a live key with lease {id}");
-                        let found = "another key, or none";
+                        let found = "a key that is missing or not attached to that lease";
                         return Err(StorageError::corrupt("keyspace", 0, expected, found).into());
                     }
                 }

@@ -98,7 +98,9 @@ impl Keyspace {
     pub(super) fn stored_next_piece(&self) -> Result<u64, StorageError> {
         let Some(item) = self.meta.get(META_LOADED)? else { return Ok(0) };
         let number = item.value[..].try_into().map(u64::from_le_bytes);
-        number.map_err(|_| StorageError::corrupt("keyspace", 0, "a piece's number", "other bytes"))
+        number.map_err(|_| {
+            StorageError::corrupt("keyspace", 0, "a restore chunk number", "invalid data")
+        })
     }
 
     /// Whether the piece goes on where the history ends, with numbers that a keyspace can have.

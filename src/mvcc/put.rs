@@ -68,7 +68,7 @@ impl Write<'_> {
         if !lease.is_none() {
             // A raft snapshot brings both sides of this, so a mismatch is damage, not a bug here.
             if self.keyspace.lease_keys.remove(&attachment_key(lease, key))?.is_none() {
-                let expected = format!("an attachment of lease {lease}");
+                let expected = format!("a record that attaches the key to lease {lease}");
                 return Err(StorageError::corrupt("keyspace", 0, expected, "none"));
             }
         }

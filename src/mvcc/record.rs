@@ -182,7 +182,7 @@ impl Record {
     /// One of the by-revision tree.
     pub fn decode(raw: Bytes) -> Result<Record, StorageError> {
         Record::parse(None, raw).ok_or_else(|| {
-            StorageError::corrupt("keyspace", 0, "a record of a key's version", "other bytes")
+            StorageError::corrupt("keyspace", 0, "a key version record", "invalid data")
         })
     }
 
@@ -315,7 +315,7 @@ pub(super) fn about_head(raw: &[u8]) -> Result<(bool, LeaseId), StorageError> {
 }
 
 fn no_head() -> StorageError {
-    StorageError::corrupt("keyspace", 0, "a record of a key's newest version", "other bytes")
+    StorageError::corrupt("keyspace", 0, "the record of a key's newest version", "invalid data")
 }
 
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {

@@ -112,56 +112,66 @@ pub enum BootError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// Nothing is there, and nothing may be founded.
-    #[error("{path} holds no member")]
+    #[error("{path} contains no member data")]
     NoData { path: PathBuf },
     /// The directory belongs to another cluster.
-    #[error("{path} belongs to cluster {found}, this member to {expected}")]
+    #[error(
+        "{path} belongs to cluster {found}, but this member belongs to cluster {expected}; check \
+         --data-dir and --wal-dir"
+    )]
     OtherCluster { path: PathBuf, expected: ClusterId, found: ClusterId },
     /// The directory belongs to another member.
-    #[error("{path} belongs to member {found}, this member is {expected}")]
+    #[error(
+        "{path} belongs to member {found}, but this member is {expected}; check --data-dir and \
+         --wal-dir"
+    )]
     OtherMember { path: PathBuf, expected: NodeId, found: NodeId },
     /// The log and the store are not of one data directory.
     #[error(
-        "the store (incarnation {store}) and the log (incarnation {wal}) come from different data \
-         directories"
+        "the store (directory ID {store}) and the WAL (directory ID {wal}) come from different \
+         data directories; check --data-dir and --wal-dir"
     )]
     Mixed { store: Incarnation, wal: Incarnation },
     /// Between what the store holds and where the log begins, entries are missing.
     #[error(
-        "group {group}: the store ends at {applied}, the log begins after {log_start}: entries are missing; \
-         {}",
+        "log entries are missing in Raft group {group}: the store ends at index {applied}, but \
+         the WAL begins after index {log_start}; {}",
         REMEDY
     )]
     Gap { group: GroupId, applied: LogIndex, log_start: LogIndex },
     /// The log ends before, or disagrees with, what the store has applied.
     #[error(
-        "group {group}: the store has applied {applied}, the log ends at {log_last}: the log has lost \
-         entries; {}",
+        "the WAL has lost entries of Raft group {group}: the store has applied index {applied}, \
+         but the WAL ends at index {log_last}; {}",
         REMEDY
     )]
     LogLost { group: GroupId, applied: LogIndex, log_last: LogIndex },
     /// The store holds data and there is no log beside it.
     #[error(
-        "there is a store, but no WAL in {path}, or an empty one: correct --wal-dir or mount the \
-         WAL's volume; if the WAL is lost, {}",
+        "the store exists, but there is no WAL in {path}, or it is empty: correct --wal-dir or \
+         mount the WAL's volume; if the WAL is lost, {}",
         REMEDY
     )]
     LogMissing { path: PathBuf },
     /// The member of this directory was removed from its cluster.
-    #[error("{path}: member {node} is no member of its cluster any more")]
+    #[error(
+        "{path}: member {node} has been removed from its cluster; to rejoin, add it again and \
+         start it with an empty data directory"
+    )]
     NotAMember { path: PathBuf, node: NodeId },
     /// A restore was cut short: what is there is a part of a state.
-    #[error("{path} is what a restore left that was cut short: restore once more")]
+    #[error("{path} is left over from an interrupted restore: run the restore again")]
     RestoreUnfinished { path: PathBuf },
     /// There is a log, and a store whose checkpoints are all lost but the empty one it was born
     /// with.
     #[error(
-        "{path}: the store has no checkpoint although there is a log: its newest meta page is lost; {}",
+        "{path}: a WAL exists, but the store has no checkpoint because its newest meta page is \
+         lost; {}",
         REMEDY
     )]
     StoreEmpty { path: PathBuf },
     /// The store knows a group and the log does not.
-    #[error("group {group} is in the store and not in the log; {}", REMEDY)]
+    #[error("Raft group {group} is in the store but missing from the WAL; {}", REMEDY)]
     GroupMissing { group: GroupId },
 }
 
@@ -432,8 +442,8 @@ impl Recovery {
                 file = %tail.path.display(),
                 offset = tail.offset,
                 bytes = tail.bytes,
-                "discarding an invalid tail of the WAL: expected after a power failure; otherwise \
-                 the disk has damaged writes that may have been acknowledged"
+                "discarding an invalid tail of the WAL; this is expected after a power failure, \
+                 but otherwise means that the disk damaged writes that may have been acknowledged"
             );
         }
         let mut wal = wal.open()?;

@@ -80,7 +80,7 @@ impl Marker {
     fn decode(&self, payload: &Bytes) -> Result<Vec<Position>, DecodeError> {
         let r = &mut Reader::new(payload);
         if r.u64_le("incarnation")? != self.incarnation.0 {
-            return Err(r.error("this data directory's incarnation"));
+            return Err(r.error("the ID of this data directory"));
         }
         r.list(3, "replicas", |r| {
             Ok(Position {

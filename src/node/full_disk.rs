@@ -75,7 +75,7 @@ impl fmt::Display for DiskReport {
         write!(f, "NOSPACE on this member: ")?;
         for (file, bytes) in [("store", self.store_lacks_bytes), ("WAL", self.wal_lacks_bytes)] {
             if bytes > 0 {
-                write!(f, "the disk of its {file} needs {bytes} more free bytes; ")?;
+                write!(f, "the disk that holds its {file} needs {bytes} more free bytes; ")?;
             }
         }
         if self.checkpoint_lacks_bytes > 0 {

@@ -455,7 +455,7 @@ impl NodeHandle {
         match error {
             ReadError::Api(error) => error,
             ReadError::Storage(error) => {
-                tracing::error!(%error, "a read found the store damaged; stopping");
+                tracing::error!(%error, "a read from the store failed; stopping the member");
                 self.shared.end(Ended::Storage(error));
                 ApiError::Stopped
             }

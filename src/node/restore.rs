@@ -99,35 +99,33 @@ pub enum RestoreError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The directory holds a member already.
-    #[error("{path} exists and holds a member's files: a restore needs an empty directory")]
+    #[error("{path} exists and already contains member data: restore into an empty directory")]
     Exists { path: PathBuf },
     /// The member to restore is not among the members of the new cluster.
-    #[error("member {node} is not among the members of the new cluster")]
+    #[error("member {node} is not in the new cluster; check --name and --initial-cluster")]
     NotAMember { node: NodeId },
     /// A running member has the source open: what is read now does not belong together.
-    #[error("{path} belongs to a running member: stop it, or take a snapshot from it")]
+    #[error("{path} is in use by a running member: stop it, or use \"etcdctl snapshot save\"")]
     SourceInUse { path: PathBuf },
     /// The file is nothing that a cluster can be restored from.
-    #[error("{path} is no snapshot: neither etcd nor quorate has written it")]
+    #[error("{path} is not an etcd or Quorate snapshot")]
     NoSnapshot { path: PathBuf },
     /// The snapshot has no sum to compare it with: a bare copy, or one that was cut.
     #[error(
-        "snapshot missing hash but --skip-hash-check=false: {path} is a copy of a data directory's file, or \
-         was cut; if it is the first, give --skip-hash-check"
+        "snapshot missing hash but --skip-hash-check=false: {path} is truncated or was copied \
+         from a data directory; pass --skip-hash-check only if it was copied"
     )]
     NoSum { path: PathBuf },
     /// The snapshot is not what was saved.
-    #[error(
-        "expected sha256 {expected}, got {found}: {path} is not what was saved; take another snapshot"
-    )]
+    #[error("expected sha256 {expected}, got {found}: {path} is damaged; use another snapshot")]
     WrongSum { path: PathBuf, expected: String, found: String },
     /// What the source is made of cannot be had.
     #[error("{0}")]
     NoSource(String),
     /// The source is not what it was when it was written.
     #[error(
-        "{file} is damaged at byte {offset}: {what}; take another snapshot, or the directory of another \
-         member"
+        "{file} is damaged at byte {offset}: {what}; use another snapshot, or the data directory \
+         of another member"
     )]
     SourceDamaged { file: String, offset: u64, what: String },
     /// The source lacks keyspaces of its cluster, and the caller has not accepted that.

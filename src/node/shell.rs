@@ -217,7 +217,7 @@ struct CoreTask {
 impl CoreTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
-            tracing::error!(error = %error, "the log failed; nothing is retried, the member stops");
+            tracing::error!(error = %error, "WAL operation failed; stopping the member");
             self.ways.shared.end(Ended::Storage(error));
         }
         self.ways.shared.state.send(StateJob::Stop);
@@ -331,7 +331,7 @@ impl CoreTask {
                 break;
             }
             if let Tidied::NoRoom(error) = self.log.tidy()? {
-                tracing::warn!(%error, "no room to prepare the log's next segment");
+                tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
             }
         }
         Ok(())
@@ -364,7 +364,7 @@ struct StateTask {
 impl StateTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
-            tracing::error!(error = %error, "the store failed; nothing is retried, the member stops");
+            tracing::error!(error = %error, "store operation failed; stopping the member");
             self.ways.shared.end(Ended::Storage(error));
         }
         self.ways.store.send(StoreJob::Stop);
@@ -424,7 +424,7 @@ struct StoreTask {
 impl StoreTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
-            tracing::error!(error = %error, "the store failed; nothing is retried, the member stops");
+            tracing::error!(error = %error, "store operation failed; stopping the member");
             self.ways.shared.end(Ended::Storage(error));
             // Otherwise the state's task would wait for the end of a checkpoint that has none.
             self.ways.shared.state.send(StateJob::Abandon);

@@ -144,7 +144,7 @@ pub async fn close(running: &Running, clock: &dyn Clock) -> Ended {
     let handover = 2 * Duration::from_millis(shared.election_ms.load(Ordering::Relaxed));
     until(clock, clock.now() + handover, shared.stopping()).await;
     let Some(ended) = until(clock, clock.now() + STOP_LIMIT, running.ended()).await else {
-        tracing::warn!("the member did not stop in time; what is in the log is safe");
+        tracing::warn!("graceful shutdown timed out; acknowledged writes are safe in the WAL");
         return running.why();
     };
     if let (Ended::Asked, Some(marker)) = (&ended, &running.marker)

@@ -192,7 +192,11 @@ impl Streams {
 
     /// The core takes no frames of this peer: its streams end, and the handshake tells it why.
     pub fn refuse(&self, peer: NodeId, refusal: NotAdmitted) {
-        tracing::warn!("remote-peer-id" = %peer, refusal = ?refusal, "refused a peer's frames");
+        tracing::warn!(
+            "remote-peer-id" = %peer,
+            refusal = ?refusal,
+            "rejected messages from a peer that was removed or has a different data directory"
+        );
         if let Some(peers) = self.peers.get() {
             peers.remove_peer(peer);
             let addrs = lock(&self.known).get(&peer).cloned();
@@ -243,7 +247,11 @@ impl Streams {
                     PeerFrame::Node(bytes) => match NodeMessage::decode(&bytes) {
                         Ok(message) => message,
                         Err(error) => {
-                            tracing::warn!("remote-peer-id" = %from, %error, "dropped a frame");
+                            tracing::warn!(
+                                "remote-peer-id" = %from,
+                                %error,
+                                "dropped a peer message that cannot be decoded"
+                            );
                             return;
                         }
                     },
@@ -295,9 +303,10 @@ impl Streams {
                     tracing::error!(
                         "remote-peer-id" = %peer,
                         "local-member-id" = %self.node,
-                        "this member's data directory is not the one the cluster knows: its disk \
-                         was wiped or replaced; remove the member, add it again, and start it \
-                         with an empty data directory and --initial-cluster-state existing"
+                        "this member's data directory is not the one registered with the cluster: \
+                         its disk was wiped or replaced; remove the member, add it again, and \
+                         start it with an empty data directory and --initial-cluster-state \
+                         existing"
                     );
                     shared.end(Ended::IncarnationRefused);
                 }
@@ -330,7 +339,8 @@ impl Streams {
                 "remote-peer-id" = %peer,
                 "local-member-id" = %self.node,
                 error = %refusal,
-                "a peer refuses this member; it ends when most of the others say the same"
+                "a peer rejected this member; the member will stop if most of the other members \
+                 also reject it"
             );
         }
         most

@@ -115,7 +115,7 @@ impl Teller {
                 why = reason.words(),
                 "copies-left-on-former" = remaining,
                 "keyspace {}",
-                if *is_done { "has moved" } else { "begins to move" }
+                if *is_done { "has moved" } else { "is moving" }
             ),
             News::AlarmRaised { group, member, alarm } => tracing::warn!(
                 alarm = alarm.name(),
@@ -208,7 +208,7 @@ impl Teller {
         let what = if member.id == self.node {
             "published local member to cluster through raft"
         } else {
-            "a member has published itself"
+            "remote member published its name and client URLs"
         };
         tracing::info!(
             "cluster-id" = %self.cluster,
@@ -263,7 +263,8 @@ impl Teller {
                 "remote-peer-id" = %peer,
                 "log-ends-at" = last.0,
                 "had-acknowledged" = acked.0,
-                "a member's data directory is an older copy; remove the member, add it again"
+                "a member's data directory is an older copy that lacks acknowledged log entries; \
+                 remove the member and add it again"
             ),
             Note::TermLeap { from, term } => {
                 if let Some(Told { left_out }) = self.leaps.again(self.clock.now()) {
@@ -272,8 +273,8 @@ impl Teller {
                         "remote-peer-id" = %from,
                         "remote-term" = term.0,
                         "left-out" = left_out,
-                        "ignored a term that no election can have reached; if it is on that \
-                         member's disk, remove the member, add it again"
+                        "ignored a Raft message with an implausibly high term; if this repeats, \
+                         remove the sending member and add it again"
                     );
                 }
             }
@@ -292,7 +293,7 @@ impl Teller {
                 keyspace = self.keyspace(group),
                 "remote-peer-id" = %peer,
                 "next-index" = next.0,
-                "a follower needs entries that are compacted here: it gets a snapshot"
+                "a follower needs log entries that were already compacted; sending it a snapshot"
             ),
             _ => tracing::debug!(group = group.0, note = ?note, "raft"),
         }
@@ -453,7 +454,7 @@ impl Teller {
                 keyspace,
                 "remote-snapshot-sender-id" = %from,
                 ?took,
-                "failed to receive a snapshot; it is asked for again"
+                "failed to receive a snapshot; it will be requested again"
             );
         }
     }

@@ -199,7 +199,7 @@ impl Leader {
         if common.election_elapsed >= common.config.election_ticks {
             common.election_elapsed = 0;
             if common.config.check_quorum && !self.hears_a_quorum(common) {
-                return Reign::Over("no quorum has answered for an election timeout");
+                return Reign::Over("no quorum responded within an election timeout");
             }
             self.upkeep_snapshots(common, fx);
             for peer in self.peers.values_mut() {

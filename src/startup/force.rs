@@ -35,15 +35,15 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
     members.remove(&identity.node);
     let others: Vec<Member> = members.into_values().collect();
     if others.is_empty() {
-        tracing::info!("--force-new-cluster: this member is the only one already");
+        tracing::info!("--force-new-cluster has no effect: this is already the only member");
         return Ok(());
     }
     let alive = reachable(io, &others, identity.cluster).await;
     if !alive.is_empty() {
         tracing::error!(
             members = alive.join(", "),
-            "--force-new-cluster is ignored: other members of this cluster are alive. If the cluster \
-             has lost its quorum for good, stop them first; otherwise take the flag away"
+            "--force-new-cluster is ignored: other members of this cluster are running. If the \
+             cluster has permanently lost its quorum, stop them first; otherwise remove the flag"
         );
         return Ok(());
     }
@@ -59,8 +59,8 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
         "cluster-id" = %identity.cluster,
         "local-member-id" = %identity.node,
         removed = removed.join(", "),
-        "forcing restart member: it is the only one of its cluster from now on. Add new members \
-         with empty data directories, and take --force-new-cluster away"
+        "forcing restart member: it is now the only member of its cluster. Remove \
+         --force-new-cluster, and add new members with empty data directories"
     );
     Ok(())
 }

@@ -35,8 +35,8 @@ pub(super) async fn check(
     let namesake = root.members.values().find(|other| other.name == config.name);
     if let (Some(row), Some(other)) = (renamed, namesake) {
         return Err(StartError::Identity(format!(
-            "{belongs}, which is \"{}\"; \"{}\" is member {}: give each member its own \
-             --data-dir",
+            "{belongs}, which is named \"{}\", but --name=\"{}\" is member {}: give each member \
+             its own --data-dir",
             row.name, other.name, other.id
         )));
     }
@@ -44,14 +44,15 @@ pub(super) async fn check(
         && let Some((url, other)) = another_cluster(io, config, cluster).await
     {
         return Err(StartError::Identity(format!(
-            "{belongs}, but {url} of --initial-cluster is of cluster {other}: give this \
+            "{belongs}, but {url} in --initial-cluster belongs to cluster {other}: give this \
              member its own --data-dir"
         )));
     }
 
     let mut differences = Vec::new();
     if let Some(row) = renamed {
-        differences.push(format!("--name={} (it was {}, and is renamed)", config.name, row.name));
+        differences
+            .push(format!("--name={} (the member is renamed from {})", config.name, row.name));
     }
     // What would be discovered now says nothing about then.
     let is_told = config.state == ClusterState::New && !config.uses_discovery;
@@ -65,7 +66,7 @@ pub(super) async fn check(
         if !names.same(&urls, &config.advertise_peer_urls) {
             let ours = joined(&config.advertise_peer_urls);
             differences.push(format!(
-                "--initial-advertise-peer-urls={ours} (the others dial {}; to change that: \
+                "--initial-advertise-peer-urls={ours} (peers connect to {}; to change that, run: \
                  etcdctl member update {} --peer-urls={ours})",
                 joined(&urls),
                 node
@@ -76,7 +77,8 @@ pub(super) async fn check(
         tracing::warn!(
             "member-id" = %node,
             "cluster-id" = %cluster,
-            "the data directory decides who this member is; flags that say something else: {}",
+            "using the member identity stored in the data directory; these flags differ from it: \
+             {}",
             differences.join("; ")
         );
     }

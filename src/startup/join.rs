@@ -48,7 +48,7 @@ pub(super) async fn find_place(
         for url in urls {
             match roster::ask(io, &url.address()).await {
                 Ok(roster) if roster.members.is_empty() => {
-                    failures.push(format!("{url} does not know the members yet"));
+                    failures.push(format!("{url} has not received the member list yet"));
                 }
                 Ok(roster) => {
                     let rows: Vec<Url> = roster.members.iter().flat_map(urls_of).collect();
@@ -76,13 +76,14 @@ pub(super) async fn find_place(
     }
     Err(refusal.unwrap_or_else(|| {
         let failures = if failures.is_empty() {
-            "it names no other member".into()
+            "it lists no other member".into()
         } else {
             failures.join("; ")
         };
         format!(
             "cannot fetch cluster info from peer urls: could not retrieve cluster information \
-             from the given URLs: list members that run in --initial-cluster ({failures})"
+             from the given URLs: --initial-cluster must list at least one running member \
+             ({failures})"
         )
     }))
 }
@@ -135,8 +136,8 @@ fn assign(
     }
     if roster.members.len() != config.initial_cluster.len() {
         return Err(invalid(format!(
-            "member count is unequal: the cluster has {}, --initial-cluster lists {}: list what \
-             \"etcdctl member list\" shows, this member included",
+            "member count is unequal: the cluster has {}, --initial-cluster lists {}: list all \
+             members that \"etcdctl member list\" shows, including this one",
             roster.members.len(),
             config.initial_cluster.len()
         )));
@@ -145,7 +146,7 @@ fn assign(
         if !config.initial_cluster.iter().any(|entry| is(row, entry)) {
             return Err(invalid(format!(
                 "unmatched member while checking PeerURLs: no match found for existing member {}: \
-                 list what \"etcdctl member list\" shows",
+                 --initial-cluster must match \"etcdctl member list\"",
                 shown(row)
             )));
         }
@@ -161,8 +162,8 @@ fn assign(
     let own = own.expect("as many members as entries, and each has its own");
     if !own.name.is_empty() {
         return Err(format!(
-            "member {} has already been bootstrapped: another data directory is bound to it; \
-             remove the member, add it again, and start it with an empty data directory",
+            "member {} has already been bootstrapped with a different data directory; remove the \
+             member, add it again, and start it with an empty data directory",
             own.id
         ));
     }

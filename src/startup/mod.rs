@@ -93,7 +93,7 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
             if defaults.in_fallback != inspect::Occupant::Nobody {
                 let other = if chosen == fallback { &location.data_dir } else { fallback };
                 tracing::warn!(
-                    "--data-dir is not set: using {}, and not {}",
+                    "--data-dir is not set: using {} instead of {}",
                     chosen.display(),
                     other.display()
                 );

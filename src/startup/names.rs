@@ -40,10 +40,10 @@ impl Names {
             }
             let Some((url, error)) = failure else { return };
             if io.clock.now() >= until {
-                tracing::warn!(url, %error, "failed to resolve URL Host; it is compared as text");
+                tracing::warn!(url, %error, "failed to resolve URL Host; comparing it as text");
                 return;
             }
-            tracing::warn!(url, %error, "failed to resolve URL Host; it is tried again");
+            tracing::warn!(url, %error, "failed to resolve URL Host; retrying");
             io.clock.sleep_until(io.clock.now() + ASK_AGAIN).await;
         }
     }

@@ -79,8 +79,8 @@ impl ClusterOptions {
         let own = self.own_entry()?;
         if !names.same(&own.peer_urls, &self.advertise_peer_urls) {
             return Err(format!(
-                "--initial-cluster says {}={}, but --initial-advertise-peer-urls={}: make them the \
-                 same",
+                "--initial-cluster has {}={}, but --initial-advertise-peer-urls={}: the URLs must \
+                 match",
                 self.name,
                 joined(&own.peer_urls),
                 joined(&self.advertise_peer_urls)

@@ -58,8 +58,9 @@ pub enum RefusalKind {
 
 const REPLACE: &str = "remove this member from the cluster and add it again with empty \
                        directories, or restore the cluster from a backup";
-const MIGRATE: &str = "take a snapshot of its cluster (etcdctl snapshot save), restore each member \
-                       from it (quorate utl snapshot restore), and start quorate on that";
+const MIGRATE: &str = "take a snapshot of the etcd cluster (etcdctl snapshot save), restore each \
+                       member from it (quorate utl snapshot restore), and start quorate on the \
+                       restored directories";
 
 fn refuse<T>(kind: RefusalKind, cause: String, remedy: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal { kind, cause, remedy: remedy.into() })
@@ -73,11 +74,11 @@ pub(super) fn choose_default<'a>(found: &Defaults<'a>) -> Result<&'a Path, Refus
         (true, Occupant::Member) => refuse(
             RefusalKind::TwoDataDirs,
             format!(
-                "--data-dir is not set, and both {} and {} hold a member",
+                "--data-dir is not set, and both {} and {} contain member data",
                 found.default.display(),
                 found.fallback.display()
             ),
-            "set --data-dir to one of them, or move the other away",
+            "set --data-dir to one of them, or move the other elsewhere",
         ),
     }
 }
@@ -88,8 +89,8 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         return refuse(
             RefusalKind::InUse,
             format!("{} is in use by another process", file.display()),
-            "stop the quorate or etcd that runs on it, or give this member its own --data-dir and \
-             --wal-dir",
+            "stop the quorate or etcd process that uses it, or give this member its own \
+             --data-dir and --wal-dir",
         );
     }
     match (&found.store, &found.etcd) {
@@ -106,8 +107,10 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         (StoreFile::Absent, None) => without_store(found),
         (StoreFile::Restoring, None) => refuse(
             RefusalKind::RestoreUnfinished,
-            format!("{dir}/member/snap/db.restoring is left from a restore that did not complete"),
-            "restore once more",
+            format!(
+                "{dir}/member/snap/db.restoring is left over from a restore that did not complete"
+            ),
+            "run the restore again",
         ),
         (StoreFile::EtcdSnapshotsOnly, _) => refuse(
             RefusalKind::StoreMissing,
@@ -121,8 +124,11 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         ),
         (StoreFile::NewerFormat(format), _) => refuse(
             RefusalKind::NewerFormat,
-            format!("{dir} has format {format}, and this version knows {}", btree::FORMAT),
-            "start the version of quorate that has written it, or a later one",
+            format!(
+                "{dir} has store format {format}, but this release supports only up to format {}",
+                btree::FORMAT
+            ),
+            "start the release of quorate that wrote it, or a later one",
         ),
         (StoreFile::Damaged(error), _) => refuse(RefusalKind::Damaged, error.clone(), REPLACE),
     }
@@ -142,8 +148,7 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                 RefusalKind::WalElsewhere,
                 format!("the WAL in {wal} is an older copy of the one in {}", newer.path.display()),
                 format!(
-                    "{}; if {dir} is a copy that is meant to be older, delete its file \
-                     member/wal-dir",
+                    "{}; if {dir} is intentionally an older copy, delete its file member/wal-dir",
                     use_wal(found, newer)
                 ),
             ),
@@ -160,9 +165,10 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                     last.unwrap_or_default()
                 ),
                 format!(
-                    "set --wal-dir as for the restore or the last start, and mount its volume; if \
-                     the WAL is lost, {REPLACE} ({dir}/member/snap/db can be restored from with \
-                     quorate utl snapshot restore --skip-hash-check, but lacks the latest writes)"
+                    "set --wal-dir to the value used for the restore or the last start, and mount \
+                     its volume; if the WAL is lost, {REPLACE} (as a last resort, run quorate utl \
+                     snapshot restore --skip-hash-check on {dir}/member/snap/db, which lacks the \
+                     latest writes)"
                 ),
             )
         }
@@ -203,14 +209,15 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
         (true, Some(other)) => refuse(
             RefusalKind::WalElsewhere,
             format!("both {wal} and {} hold an etcd WAL", other.path.display()),
-            "move away the one that does not belong to the database",
+            "move the WAL that does not belong to this database elsewhere",
         ),
         (false, None) => refuse(
             RefusalKind::WalMissing,
             format!("{dir} is an etcd data directory, but there is no WAL in {wal}"),
             format!(
-                "set --wal-dir as for etcd or its restore; or restore {dir}/member/snap/db into a \
-                 new directory (quorate utl snapshot restore --skip-hash-check)"
+                "set --wal-dir to the value used for etcd or its restore; or restore \
+                 {dir}/member/snap/db into a new directory (quorate utl snapshot restore \
+                 --skip-hash-check)"
             ),
         ),
     }
@@ -223,10 +230,13 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
         Ok(EtcdMember { is_fresh: true, .. })
         | Ok(EtcdMember { is_alone: true, is_applied: true, .. }) => return Ok(()),
         Ok(EtcdMember { is_alone: true, .. }) => (
-            format!("{dir} is the data directory of an etcd server that was not stopped in order"),
-            "start etcd on it once more, and stop it with SIGTERM",
+            format!("{dir} is the data directory of an etcd server that was not shut down cleanly"),
+            "start etcd on it again, and stop it with SIGTERM",
         ),
-        Ok(_) => (format!("{dir} is an etcd data directory of a member among others"), MIGRATE),
+        Ok(_) => (
+            format!("{dir} is an etcd data directory from a cluster with several members"),
+            MIGRATE,
+        ),
         Err(why) => (format!("{dir} is an etcd data directory ({why})"), MIGRATE),
     };
     refuse(RefusalKind::Etcd, cause, remedy)
@@ -266,8 +276,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
         describe(&found.wal),
         found.data_dir.display()
     );
-    let remedy = "correct --wal-dir; if that WAL is from before a restore, move it away and restore \
-                  again into empty directories";
+    let remedy = "correct --wal-dir; if that WAL is from before a restore, move it elsewhere and \
+                  restore again into empty directories";
     refuse(RefusalKind::WalForeign, cause, remedy)
 }
 

@@ -98,7 +98,8 @@ fn convert(
         "cluster-id" = %etcd.cluster,
         "local-member-id" = %etcd.node,
         revision = restored.revisions[0].1,
-        "took over an etcd data directory; what it held before is in {}, to be removed by you",
+        "took over an etcd data directory; the original etcd files are in {} and can be deleted \
+         once you no longer need them",
         kept.display()
     );
     Ok(())
@@ -141,10 +142,13 @@ pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
     }
     match keep(disk, data_dir) {
         Ok(kept) => tracing::info!(
-            "took over an etcd data directory; what it held before is in {}, to be removed by you",
+            "took over an etcd data directory; the original etcd files are in {} and can be \
+             deleted once you no longer need them",
             kept.display()
         ),
-        Err(error) => tracing::warn!(%error, "cannot rename the files of a completed takeover"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot rename the original etcd files after the takeover")
+        }
     }
 }
 

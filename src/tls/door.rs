@@ -49,7 +49,7 @@ impl Door {
         match tokio::time::timeout(self.patience, self.look(socket, from)).await {
             Ok(guest) => guest,
             Err(_) => {
-                self.reject(from, "it said nothing, or too little, for too long");
+                self.reject(from, "timed out waiting for the TLS handshake or the first request");
                 None
             }
         }
@@ -70,7 +70,11 @@ impl Door {
         match (is_secure, &self.secure) {
             (true, Some(side)) => side.accept(socket, from).await,
             (true, None) => {
-                self.reject(from, "a TLS handshake on a port without certificates: use http://");
+                self.reject(
+                    from,
+                    "received a TLS handshake on a port that does not serve TLS: connect with \
+                     http://",
+                );
                 None
             }
             (false, _) if self.plain => {

@@ -95,7 +95,7 @@ impl Files {
                     subject = shown.subject,
                     serial = shown.serial,
                     "cert-file" = ?options.cert_file,
-                    "certificate files have changed and are in force"
+                    "reloaded the changed certificate files"
                 );
                 *state = State { stamp, in_force: Arc::new(in_force), bad: None };
             }
@@ -103,7 +103,7 @@ impl Files {
                 if state.bad.as_ref() != Some(&stamp) {
                     tracing::warn!(
                         error,
-                        "cannot use changed certificate files; those read before stay in force"
+                        "cannot load the changed certificate files; still using the previous ones"
                     );
                     state.bad = Some(stamp);
                 }

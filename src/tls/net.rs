@@ -188,7 +188,10 @@ impl Porter {
                 pending.remove(&ip);
             }
             drop(pending);
-            self.door.reject(loose.from, "too many connections that have not said who they are");
+            self.door.reject(
+                loose.from,
+                "too many connections are waiting to complete the peer handshake",
+            );
             return None;
         }
         *own += 1;
@@ -231,11 +234,11 @@ impl Pending {
             }
             Ok(First::Nothing) => None,
             Ok(First::Other) => {
-                door.reject(from, "neither a peer's bytes nor HTTP");
+                door.reject(from, "the connection uses neither the peer protocol nor HTTP");
                 None
             }
             Err(_) => {
-                door.reject(from, "it did not say in time who it is");
+                door.reject(from, "timed out waiting for the peer handshake");
                 None
             }
         }

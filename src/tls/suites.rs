@@ -67,7 +67,7 @@ pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
         }
     }
     if !weak.is_empty() {
-        tracing::warn!(suites = weak.join(","), "weak cipher suites are not offered");
+        tracing::warn!(suites = weak.join(","), "ignoring weak cipher suites in --cipher-suites");
     }
     let is_new = |suite: &SupportedCipherSuite| suite.version().version == ProtocolVersion::TLSv1_3;
     if chosen.iter().all(is_new) {

@@ -42,7 +42,7 @@ fn start(inner: &Arc<Inner>, connection: Connection) {
             tracing::warn!(
                 "remote-peer-addr" = addr,
                 "not-logged" = left_out,
-                "no room for a peer connection"
+                "too many inbound peer connections; closed a new one"
             );
         }
         return;
@@ -139,13 +139,17 @@ async fn greet(
             }
             return Ok(None);
         }
-        _ => return Err(StreamError::Ended("an answer to what was never asked")),
+        _ => {
+            return Err(StreamError::Ended(
+                "unexpected message at the start of the peer handshake",
+            ));
+        }
     };
     if judge_form(&ctx.local, &hello) == Verdict::Accept {
         write(writer, greeting_bytes(&Greeting::Again { nonce }), clock, HANDSHAKE_TIMEOUT).await?;
         hello = match reader.greeting(clock).await? {
             Greeting::Hello(hello) => hello,
-            _ => return Err(StreamError::Ended("no second hello")),
+            _ => return Err(StreamError::Ended("the peer did not complete the handshake")),
         };
     }
     let (verdict, reply) = {
@@ -210,7 +214,7 @@ async fn answer(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), StreamE
     };
     let bytes = greeting_bytes(&Greeting::Roster(roster));
     if bytes.len() > limits::PEER_ROSTER_BYTES_MAX {
-        return Err(StreamError::Ended("the membership is too large to be told"));
+        return Err(StreamError::Ended("the member list is too large to send"));
     }
     write(writer, bytes, &*ctx.io.clock, HANDSHAKE_TIMEOUT).await?;
     Ok(writer.shutdown().await?)
@@ -241,7 +245,9 @@ async fn read(
                     return error;
                 }
             }
-            Ok(PeerFrame::Pong { .. }) => return StreamError::Ended("a pong without a ping"),
+            Ok(PeerFrame::Pong { .. }) => {
+                return StreamError::Ended("received an unexpected ping response");
+            }
             Ok(frame) => {
                 if !is_genuine(&frame, hello.from, ctx.local.node) {
                     return StreamError::Forged;

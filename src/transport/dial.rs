@@ -224,7 +224,9 @@ async fn greet(
         answer = say(ctx, stream, Greeting::Hello(hello)).await?;
     }
     let Greeting::Reply(reply) = answer else {
-        return Err(DialError::Stream(StreamError::Ended("greeted with another hello")));
+        return Err(DialError::Stream(StreamError::Ended(
+            "unexpected reply in the peer handshake",
+        )));
     };
     let verdict = judge_reply(&ctx.local, &ctx.book(), peer.id, nonce, &reply);
     let is_too_old = matches!(verdict, Verdict::Refuse(Refusal::Version { .. }));
@@ -333,7 +335,11 @@ async fn listen(
                 (ctx.sink)(PeerEvent::RoundTrip { peer: peer.id, took: rtt, clock_apart });
             }
             Ok(PeerFrame::Pong { .. }) => {}
-            Ok(_) => return StreamError::Ended("a frame on the way back that is no pong"),
+            Ok(_) => {
+                return StreamError::Ended(
+                    "received a message other than a ping response on an outbound stream",
+                );
+            }
             Err(error) => return error,
         }
     }
@@ -369,11 +375,14 @@ async fn speak(
             last_used = now;
             let too_large = encode_items(&mut items, &mut buf);
             if too_large > 0 {
-                tracing::error!("remote-peer-id" = %peer.id, "a message that fits no frame");
+                tracing::error!(
+                    "remote-peer-id" = %peer.id,
+                    "dropped a peer message that exceeds the maximum frame size"
+                );
                 peer.counters.send_failures.fetch_add(too_large, Relaxed);
             }
         } else if kind == StreamKind::Bulk && now.since(last_used) >= BULK_IDLE {
-            return StreamError::Ended("no bulk to send");
+            return StreamError::Ended("closed an idle bulk transfer stream");
         }
         if now >= next_ping {
             // What a burst has made it grow to goes back.

@@ -222,30 +222,35 @@ pub enum Refusal {
     )]
     Version { local: u32, remote: u32 },
     /// The stream was meant for another member.
-    #[error("the stream is for member {wanted}, this is member {local}")]
+    #[error(
+        "the connection is meant for member {wanted}, but reached member {local}; check the peer \
+         URLs"
+    )]
     WrongMember { wanted: NodeId, local: NodeId },
     /// The other side says that it is this very member.
-    #[error("another process calls itself member {id}")]
+    #[error(
+        "peer uses the member ID {id}, which is invalid or is the ID of the member it connects to"
+    )]
     OwnId { id: NodeId },
     #[error("the member {id} has been permanently removed from the cluster")]
     RemovedMember { id: NodeId },
-    #[error("the member {id} is not known here")]
+    #[error("member {id} is not in the member list")]
     UnknownMember { id: NodeId },
     /// The right id with another data directory: a wiped, restored or copied one.
     #[error(
-        "member {id} comes with another data directory ({found}, not {expected}): remove it and add it \
-         again"
+        "member {id} has a different data directory than the one registered with the cluster \
+         ({found}, expected {expected}): remove it and add it again"
     )]
     IncarnationMismatch { id: NodeId, expected: Mark, found: Mark },
     /// The right id, and no proof of it.
-    #[error("who says that it is member {id} does not know what that member knows")]
+    #[error("peer claiming to be member {id} failed the identity check")]
     Unproven { id: NodeId },
     /// A member that has published nothing has to be met at its own address first.
-    #[error("member {id} is new and was not met at its own address yet")]
+    #[error("member {id} is new and has not yet been verified at its peer URL")]
     NotMet { id: NodeId },
     /// The same cluster ID, but the two members did not start from the same data.
     #[error(
-        "initial state mismatch: member {id} started from other data than this member (local \
+        "initial state mismatch: member {id} started from different data than this member (local \
          {local}, remote {remote}): they were restored from different snapshots or with different \
          --bump-revision, or one started empty; restore every member from the same file with the \
          same flags"

@@ -341,8 +341,9 @@ impl Peers {
         let tasks = &self.inner.ctx.io.tasks;
         let handle = tasks.spawn("peer-listener", TaskKind::Shared, Box::pin(task));
         lock(&self.inner.listeners).push(handle);
-        let bound =
-            receive.await.unwrap_or_else(|_| Err(io::Error::other("the listener's task ended")))?;
+        let bound = receive
+            .await
+            .unwrap_or_else(|_| Err(io::Error::other("the peer listener stopped unexpectedly")))?;
         lock(&self.inner.local_addrs).push(bound);
         Ok(())
     }

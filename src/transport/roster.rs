@@ -71,7 +71,7 @@ pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
     let payload = until(clock, clock.now() + HANDSHAKE_TIMEOUT, answer).await;
     match decode_greeting(&payload.ok_or(StreamError::Silent)??)? {
         Greeting::Roster(roster) => Ok(roster),
-        _ => Err(StreamError::Ended("answered with something else than the membership")),
+        _ => Err(StreamError::Ended("unexpected reply to the request for the member list")),
     }
 }
 

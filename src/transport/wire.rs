@@ -26,11 +26,11 @@ pub enum StreamError {
     #[error("closed by the peer")]
     Closed,
     /// Nothing came, or nothing could be written, for too long.
-    #[error("silent for too long")]
+    #[error("connection timed out")]
     Silent,
-    #[error("not a peer's bytes: {0}")]
+    #[error("peer protocol error: {0}")]
     Garbage(#[from] DecodeError),
-    #[error("a message in another member's name")]
+    #[error("received a message with the wrong sender or recipient ID")]
     Forged,
     /// This end wants it so.
     #[error("{0}")]

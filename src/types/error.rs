@@ -117,18 +117,20 @@ pub enum StorageError {
     #[error("{path} is damaged at offset {offset}: expected {expected}, found {found}")]
     Corrupt { path: PathBuf, offset: u64, expected: String, found: String },
     /// The file belongs to another cluster, member or format.
-    #[error("{path} has another {what}: expected {expected}, found {found}")]
+    #[error("{path} has the wrong {what}: expected {expected}, found {found}")]
     Mismatch { path: PathBuf, what: &'static str, expected: String, found: String },
     /// Another process holds the data directory.
     #[error("{path} is in use by another process")]
     Locked { path: PathBuf },
     /// An earlier error has made this handle unusable: nothing is retried after a failed sync.
-    #[error("{path} failed earlier and is not used any more")]
+    #[error(
+        "{path} cannot be used after an earlier I/O error; check the disk and restart the member"
+    )]
     Poisoned { path: PathBuf },
     /// A committed entry that this build cannot apply. Skipping it would make the member diverge.
     #[error(
         "cannot apply committed log entry {index} of group {group}: {cause}; it was probably \
-         written by a newer release: start this member with the release that the others run"
+         written by a newer release: start this member with the release that the other members run"
     )]
     UnknownEntry { group: GroupId, index: LogIndex, cause: String },
 }

@@ -83,14 +83,14 @@ pub enum Reason {
 impl Reason {
     pub fn words(self) -> &'static str {
         match self {
-            Reason::Created => "made there",
+            Reason::Created => "initial placement",
             Reason::Lost => "a member was lost",
             Reason::Departs => "a member was removed",
             Reason::Drained => "a member was drained",
-            Reason::Copies => "to have its number of copies",
+            Reason::Copies => "to match the replica count",
             Reason::Pinned => "pinned",
-            Reason::Zones => "to be in more zones",
-            Reason::Balance => "to even out the members",
+            Reason::Zones => "to spread across zones",
+            Reason::Balance => "to balance the members",
         }
     }
 }

@@ -45,7 +45,7 @@ impl Url {
             Some(("https", rest)) => (Scheme::Https, rest),
             Some((scheme @ ("unix" | "unixs"), path)) => {
                 if path.is_empty() {
-                    return Err(format!("URL names no file for the socket: {text}"));
+                    return Err(format!("URL has no socket path: {text}"));
                 }
                 let scheme = if scheme == "unix" { Scheme::Unix } else { Scheme::Unixs };
                 return Ok(Url { text: text.into(), scheme, host: path.into(), port: 0 });
@@ -54,7 +54,7 @@ impl Url {
         };
         if rest.contains(['/', '?', '#', '@']) {
             return Err(format!(
-                "URL must be a scheme and host:port alone, without a path: {text}"
+                "URL must contain only a scheme and host:port, without a path: {text}"
             ));
         }
         let (host, port) = split_authority(rest)
@@ -171,7 +171,7 @@ mod tests {
         for (text, why) in [
             ("localhost:2379", "URL scheme must be http, https, unix, or unixs"),
             ("ftp://a:1", "URL scheme must be http, https, unix, or unixs"),
-            ("unix://", "names no file"),
+            ("unix://", "has no socket path"),
             ("http://localhost", "does not have the form \"host:port\""),
             ("http://localhost:", "does not have the form \"host:port\""),
             ("http://localhost:+1", "does not have the form \"host:port\""),

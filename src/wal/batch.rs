@@ -208,15 +208,15 @@ impl<'a> ValidBatch<'a> {
     ) -> Result<ValidBatch<'a>, Invalid> {
         let invalid = |offset, what| Invalid { offset, what };
         let Some((found, length)) = head_at(bytes, segment_seed, at) else {
-            return Err(invalid(at, "no batch"));
+            return Err(invalid(at, "no batch header"));
         };
         if found != number {
-            return Err(invalid(at, "a batch of another number"));
+            return Err(invalid(at, "a batch with the wrong sequence number"));
         }
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         let smallest = HEAD_BYTES + COMMIT_BYTES;
         if length < smallest || length > bytes.len() - at || !length.is_multiple_of(ALIGN) {
-            return Err(invalid(at + 16, "a batch of impossible length"));
+            return Err(invalid(at + 16, "a batch with an invalid length"));
         }
         let seed = batch_seed(segment_seed, at);
         let (first, end) = (at + HEAD_BYTES, at + length);
@@ -228,10 +228,13 @@ impl<'a> ValidBatch<'a> {
             match Logged::decode(&raw).map_err(|what| invalid(next, what))? {
                 Logged::Commit { sum: expected } => {
                     if sum.finalize() != expected {
-                        return Err(invalid(next, "a commit record of other records"));
+                        return Err(invalid(
+                            next,
+                            "a commit record whose checksum does not match its batch",
+                        ));
                     }
                     if end - raw.end() >= ALIGN {
-                        return Err(invalid(raw.end(), "something after a commit record"));
+                        return Err(invalid(raw.end(), "extra data after a commit record"));
                     }
                     return Ok(ValidBatch { bytes, first, commit_at: next, seed, end });
                 }

@@ -254,14 +254,14 @@ impl GroupIndex {
         live: &mut Live,
     ) -> Result<(), &'static str> {
         if index <= self.start.0 || index > self.last() {
-            return Err("a copy of an entry that the log does not have");
+            return Err("a copy of an entry that is not in the Raft log");
         }
         live.add(slot);
         let old = if index <= self.base {
             self.kept.insert(index, (term, slot)).map(|(_, old)| old)
         } else {
             if self.term(index) != Some(term) {
-                return Err("a copy of an entry with another term");
+                return Err("a copy of an entry with a different term");
             }
             let at = (index.0 - self.base.0 - 1) as usize;
             Some(std::mem::replace(&mut self.slots[at], slot))
@@ -273,7 +273,7 @@ impl GroupIndex {
     /// The entries from `from` on are gone.
     pub fn truncate(&mut self, from: LogIndex, live: &mut Live) -> Result<(), &'static str> {
         if from <= self.start.0 || from > self.last() {
-            return Err("a truncation outside of the log");
+            return Err("a truncation outside the Raft log");
         }
         let left = from.0.saturating_sub(self.base.0 + 1) as usize;
         live.remove(self.slots.drain(left..));
@@ -293,10 +293,10 @@ impl GroupIndex {
         live: &mut Live,
     ) -> Result<(), &'static str> {
         if index <= self.start.0 || index > self.last() {
-            return Err("a trim outside of the log");
+            return Err("a compaction outside the Raft log");
         }
         if self.term(index).is_some_and(|known| known != term) {
-            return Err("a trim with another term than the entry's");
+            return Err("a compaction whose term does not match the entry's");
         }
         let needed = self.kept.split_off(&index.next());
         let gone = std::mem::replace(&mut self.kept, needed);

@@ -141,7 +141,7 @@ impl<'a> RawRecord<'a> {
         seed: u32,
     ) -> Result<RawRecord<'a>, &'static str> {
         if end - at < RECORD_HEAD_BYTES {
-            return Err("a record cut short");
+            return Err("a truncated record");
         }
         let length = u32_at(bytes, at) as usize;
         let crc = u32_at(bytes, at + 4);
@@ -172,11 +172,11 @@ impl<'a> RawRecord<'a> {
 /// How much of a run's payload its record's checksum covers.
 pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
     if payload.len() < RUN_FIXED_BYTES {
-        return Err("a run of entries cut short");
+        return Err("a truncated entry list");
     }
     let count = u32_at(payload, 16) as usize;
     let covered = count.checked_mul(RUN_ROW_BYTES).and_then(|t| t.checked_add(RUN_FIXED_BYTES));
-    covered.filter(|c| *c <= payload.len()).ok_or("a run longer than its record")
+    covered.filter(|c| *c <= payload.len()).ok_or("an entry list longer than its record")
 }
 
 /// A record understood.
@@ -220,7 +220,7 @@ impl<'a> Logged<'a> {
                 words(2)?;
                 let (index, term) = (LogIndex(u64_at(payload, 0)), Term(u64_at(payload, 8)));
                 if index.0 > INDEX_MAX {
-                    return Err("a log bound beyond the last index");
+                    return Err("a log index that is out of range");
                 }
                 match raw.kind {
                     Kind::Trim => Logged::Trim { group, index, term },
@@ -273,21 +273,21 @@ impl<'a> Run<'a> {
             data_at: raw.payload_at + covered,
         };
         if run.first == LogIndex::ZERO || rows.is_empty() {
-            return Err("a run without entries");
+            return Err("an empty entry list");
         }
         if run.first.0.saturating_add(rows.len() as u64) > INDEX_MAX {
-            return Err("a run beyond the last index");
+            return Err("an entry list whose indexes are out of range");
         }
         let mut left = run.data.len();
         for row in rows {
             let bytes = u32_at(row, 1) as usize;
             EntryKind::of_number(row[0]).ok_or("an entry of unknown kind")?;
-            left = left.checked_sub(bytes).ok_or("a run with too little data")?;
+            left = left.checked_sub(bytes).ok_or("an entry list with too little data")?;
             if bytes > ENTRY_DATA_BYTES_MAX {
-                return Err("an entry too large");
+                return Err("an oversized entry");
             }
         }
-        if left == 0 { Ok(run) } else { Err("a run with too much data") }
+        if left == 0 { Ok(run) } else { Err("an entry list with too much data") }
     }
 
     /// Verifies the data of every entry; the offset in the segment of the first bad one.

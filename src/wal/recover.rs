@@ -123,7 +123,7 @@ fn read(
     let mut sequences: Vec<u64> = names.iter().filter_map(|n| sequence_of_name(n)).collect();
     sequences.sort_unstable();
     let Some(newest) = sequences.last().copied() else {
-        return Err(damage(dir, 0, "a log segment", "none"));
+        return Err(damage(dir, 0, "a WAL segment", "none"));
     };
     let tail = Loaded::read(disk, dir, newest)?;
     let oldest = tail.oldest_needed()?;
@@ -153,7 +153,7 @@ fn check_none_missing(dir: &Path, oldest: u64, needed: &[u64]) -> Result<(), Sto
 }
 
 fn missing_segment(dir: &Path, sequence: u64) -> StorageError {
-    damage(&dir.join(segment_name(sequence)), 0, "a segment of the log", "no such file")
+    damage(&dir.join(segment_name(sequence)), 0, "a WAL segment", "no such file")
 }
 
 /// A file from before the log's beginning will be reused or removed, so it had better be ours.
@@ -189,7 +189,7 @@ fn check_identity(
     }
     if found.incarnation != expected.incarnation {
         return says(
-            "incarnation",
+            "directory ID",
             expected.incarnation.to_string(),
             found.incarnation.to_string(),
         );
@@ -229,7 +229,10 @@ impl Loaded {
             for (offset, record) in batch.records() {
                 if let Logged::Release { oldest: later } = record {
                     if later < oldest || later > self.header.sequence {
-                        let expected = format!("a release of {oldest}..={}", self.header.sequence);
+                        let expected = format!(
+                            "a release record for a segment from {oldest} to {}",
+                            self.header.sequence
+                        );
                         return Err(self.damaged(offset, expected, &later.to_string()));
                     }
                     oldest = later;
@@ -264,7 +267,8 @@ fn copied(
             return error;
         }
         let text = format!(
-            "a start needs {} free bytes there to copy the newest segment; free that much and start again",
+            "startup needs {} free bytes to copy the newest WAL segment; free that much and start \
+             again",
             segment.length
         );
         let source = std::io::Error::new(std::io::ErrorKind::StorageFull, text);
@@ -317,7 +321,7 @@ impl Replay {
                 (loaded.segment.end, false)
             }
             End::Invalid(invalid) => {
-                let what = "a valid batch or a seal";
+                let what = "a valid batch or an end-of-segment record";
                 return Err(loaded.damaged(invalid.offset, what, invalid.what));
             }
         };
@@ -365,8 +369,8 @@ impl Replay {
         }
         for (group, index) in &mut self.groups {
             if let Err(missing) = index.finish() {
-                let expected = format!("entry {missing} of group {group} in some segment");
-                return Err(tail.damaged(0, expected, "it in none"));
+                let expected = format!("log entry {missing} of Raft group {group}");
+                return Err(tail.damaged(0, expected, "no segment that contains it"));
             }
         }
         Ok(tail)
@@ -389,7 +393,11 @@ impl Replay {
         if same {
             return Ok(());
         }
-        Err(loaded.damaged(0, "a header that continues the segment before", "another"))
+        Err(loaded.damaged(
+            0,
+            "a header that matches the end of the previous segment",
+            "a mismatch",
+        ))
     }
 
     /// Applies the valid batches of a segment, up to its seal or the first invalid byte.
@@ -416,8 +424,8 @@ impl Replay {
                 if next != loaded.segment.sequence + 1 {
                     return Err(loaded.damaged(
                         offset,
-                        "a seal naming the next segment",
-                        "another",
+                        "an end-of-segment record that names the next segment",
+                        "a different segment number",
                     ));
                 }
                 sealed = true;
@@ -430,7 +438,7 @@ impl Replay {
     }
 
     fn record(&mut self, sequence: u64, record: Logged<'_>) -> Result<(), &'static str> {
-        const UNKNOWN: &str = "a record of an unknown group";
+        const UNKNOWN: &str = "a record of an unknown Raft group";
         let live = &mut self.live;
         match record {
             Logged::HardState { group, hard } => {
@@ -463,7 +471,7 @@ impl Replay {
             // Told apart by the caller, or of interest only in the newest segment (first pass).
             Logged::Seal { .. } | Logged::Release { .. } => {}
             // A batch's last record is not among the records it yields.
-            Logged::Commit { .. } => return Err("a commit record inside of a batch"),
+            Logged::Commit { .. } => return Err("a commit record inside a batch"),
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ const SEQUENCE_MAX: u64 = 1 << 48;
 const BATCH_NUMBER_MAX: u64 = 1 << 60;
 
 /// Added to what was found, so that the message alone tells the operator what to do.
-const ADVICE: &str = "this log cannot be trusted: remove the member from the cluster and add it \
+const ADVICE: &str = "the WAL cannot be trusted: remove the member from the cluster and add it \
                       again with an empty data directory";
 
 /// Damage, with what the operator can do about it.
@@ -125,18 +125,23 @@ impl Header {
         let mut bytes = vec![0; HEADER_FIXED_BYTES];
         file.read_exact_at(&mut bytes, 0)?;
         if &bytes[..8] != MAGIC {
-            return Err(damage(path, 0, "a log segment's first bytes", "others"));
+            return Err(damage(path, 0, "the magic number of a WAL segment", "invalid data"));
         }
         let rows = u64_at(&bytes, 80);
         if rows > (length - HEADER_FIXED_BYTES as u64) / GROUP_ROW_BYTES as u64 {
-            return Err(damage(path, 80, "a header inside of the file", format!("{rows} groups")));
+            return Err(damage(
+                path,
+                80,
+                "a header that fits in the file",
+                format!("{rows} groups"),
+            ));
         }
         // Bounded by the file's real length.
         bytes.resize(Header::bytes_for(rows as usize) as usize, 0);
         file.read_exact_at(&mut bytes[HEADER_FIXED_BYTES..], HEADER_FIXED_BYTES as u64)?;
         let crc = header_checksum(&bytes);
         if u32_at(&bytes, 12) != crc {
-            return Err(damage(path, 0, format!("header checksum {crc:08x}"), "another"));
+            return Err(damage(path, 0, format!("header checksum {crc:08x}"), "a different one"));
         }
         let format = u32_at(&bytes, 8);
         if format != FORMAT {
@@ -179,7 +184,7 @@ impl Header {
     /// What a header with a valid checksum must still satisfy.
     fn check(&self, path: &Path, sequence: u64, length: u64) -> Result<(), StorageError> {
         if self.sequence != sequence {
-            return Err(mismatch(path, "sequence than its name", sequence, self.sequence));
+            return Err(mismatch(path, "sequence number for its name", sequence, self.sequence));
         }
         if self.length != length {
             let expected = format!("a segment of {} bytes", self.length);
@@ -195,7 +200,7 @@ impl Header {
         if in_order && bounds_make_sense && counts_make_sense {
             return Ok(());
         }
-        Err(damage(path, 0, "a header that makes sense", "one that does not"))
+        Err(damage(path, 0, "a consistent segment header", "values out of range or out of order"))
     }
 }
 

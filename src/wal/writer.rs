@@ -37,8 +37,8 @@ pub(super) fn create(
     disk.create_dir_all(dir)?;
     let names = disk.list(dir)?;
     if let Some(name) = names.iter().find(|name| sequence_of_name(name).is_some()) {
-        let found = "a log segment";
-        return Err(StorageError::corrupt(dir.join(name), 0, "a directory without a log", found));
+        let found = "a WAL segment";
+        return Err(StorageError::corrupt(dir.join(name), 0, "a directory without a WAL", found));
     }
     let mut spares = Spares::found(&*disk, dir, &names, options)?;
     spares.prepare_first(&*disk)?;

@@ -74,7 +74,7 @@ fn a_data_directory_of_another_cluster() {
     // A member that is named there runs, and says which cluster it is of.
     let initial = format!("m2={},{}", member.peer_url(), ours.members[0].initial());
     member.set_flag("--initial-cluster", &initial);
-    refuses(member, &["belongs to member", "is of cluster", "its own --data-dir"]);
+    refuses(member, &["belongs to member", "belongs to cluster", "its own --data-dir"]);
     assert_eq!(before, listing(foreign), "a refused start changed files");
 }
 
@@ -93,7 +93,7 @@ fn a_data_directory_of_etcd_or_of_a_later_version() {
     page[..12].copy_from_slice(b"quorate\x01\x7f\0\0\0");
     page[16..24].fill(0);
     std::fs::write(snap.join("db"), &page).expect("written");
-    refuses(member, &["has format 127", "or a later one"]);
+    refuses(member, &["has store format 127", "or a later one"]);
     assert_eq!(before, listing(&member.data_dir), "a refused start changed files");
 }
 

@@ -15,6 +15,7 @@ use quorate::api::proto::quorate::{
     KeyspaceChangeRequest, KeyspaceCreateRequest, KeyspaceListRequest, KeyspacePhase,
 };
 use quorate::types::ApiError;
+use std::path::Path;
 use std::time::Duration;
 use tonic::metadata::MetadataValue;
 use tonic::service::interceptor::InterceptedService;
@@ -84,6 +85,40 @@ async fn every_row_is_met_on_the_wire_or_argued_away() {
         [ApiError::Timeout, ApiError::TimeoutLeaderFail, ApiError::TimeoutConnectionLost];
     let timed_out = |(_, text): &(Code, String)| timeouts.iter().any(|error| row(error).1 == text);
     assert!(met.iter().any(timed_out), "no request timed out: {met:?}");
+}
+
+/// The Rust source below `dir`, with string literals that span lines joined.
+fn source_text(dir: &Path) -> String {
+    let mut text = String::new();
+    for entry in std::fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            text += &source_text(&path);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let source = std::fs::read_to_string(path).expect("a source file");
+            text.extend(source.split("\\\n").map(str::trim_start));
+        }
+    }
+    text
+}
+
+#[test]
+fn documented_messages_exist_in_the_source() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let source = source_text(&root.join("src")) + &source_text(&root.join("cli/src"));
+    let source = source.replace("\\\"", "\"");
+    for name in ["errors.md", "log.md"] {
+        let page = std::fs::read_to_string(root.join("docs").join(name)).expect("the page exists");
+        let first_cells = page.lines().filter_map(|row| row.strip_prefix("| ")?.split(" |").next());
+        let messages: Vec<&str> =
+            first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+        assert!(messages.len() > 50, "the tables of {name} were not found");
+        for message in messages {
+            let text = message.trim_start_matches("quorate: ").trim_start_matches("--");
+            let text = text.trim_end_matches(" ...");
+            assert!(source.contains(text), "{name} lists {message:?}, which the source lacks");
+        }
+    }
 }
 
 async fn keyspaces(met: &mut Met, channel: &Channel) {

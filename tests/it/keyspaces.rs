@@ -55,7 +55,7 @@ fn a_keyspace_keeps_as_much_history_as_it_is_told() {
     };
     assert!(!change(r#"{"history_revisions":0}"#).contains("history"), "either says it of both");
     limit("long", "1h");
-    assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("not by both"));
+    assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("not both"));
     assert!(
         !change(r#"{"history_revisions":5}"#).contains("history_ms"),
         "one takes the other's place"
@@ -106,9 +106,10 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     };
     let again = ok(member, &["keyspace", "create", "team-7", "--quota=64MiB"]);
     assert_eq!(without_size(&again), without_size(&made), "once more");
-    ctl(member, &["keyspace", "create", "team-7"]).fails("a keyspace of this name exists");
+    ctl(member, &["keyspace", "create", "team-7"])
+        .fails("a keyspace with this name already exists");
     for name in ["default", "Team", "a.b"] {
-        ctl(member, &["keyspace", "create", name]).fails("a keyspace's name has up to 63");
+        ctl(member, &["keyspace", "create", name]).fails("invalid keyspace name");
     }
     ctl(member, &["--keyspace=team-8", "get", "k"]).fails("quorate: keyspace not found");
 
@@ -224,7 +225,7 @@ fn clients_that_know_nothing_of_keyspaces_find_theirs_by_its_host_name_or_port()
     let (status, text) = ask(&client, "c.kv.test", "/v3/kv/range", get);
     assert!(status == 404 && text.contains("quorate: keyspace not found"), "{text}");
     let (status, text) = ask(&own, "a.kv.test", "/v3/kv/range", get);
-    assert!(status == 403 && text.contains("by another"), "{text}");
+    assert!(status == 403 && text.contains("names two keyspaces"), "{text}");
     let (_, text) = ask(&client, "kv.test", "/v3/kv/range", get);
     assert!(!text.contains("\"value\""), "the default one has no such key: {text}");
     // Who goes on to the addresses that it is told stays in its keyspace.
@@ -276,7 +277,7 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
 
     // etcd's quota does not count roles.
     let role = |n| ctl(member, &["--keyspace=other", "role", "add", &format!("{n}{value}")]);
-    (0..12).map(role).find(|ran| ran.code != 0).expect("an end").fails("take as much as they may");
+    (0..12).map(role).find(|ran| ran.code != 0).expect("an end").fails("1 MiB for users and roles");
     ok(member, &["--keyspace=other", "role", "delete", &format!("0{value}")]);
 
     // The same user with the same password in two keyspaces: a token is good for one.
@@ -452,16 +453,17 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
         ok(member, &[keyspace, "lease", "grant", "600"]);
     }
     ok(member, &["--keyspace=a", "put", "k", &"v".repeat(100_000)]);
-    ctl(member, &["--keyspace=a", "put", "l", "v"]).fails("as many keys as it may");
+    ctl(member, &["--keyspace=a", "put", "l", "v"])
+        .fails("key limit of 1; to raise it, run `quorate ctl keyspace limit a --keys=N`");
     ok(member, &["keyspace", "limit", "b", "--keys=2"]);
     let put = |key| format!(r#"{{"request_put":{{"key":"{key}"}}}}"#);
     let txn = |keys: [&'static str; 2]| {
         let txn = format!(r#"{{"success":[{}]}}"#, keys.map(put).join(","));
         ask(&member.client(), "x\r\nquorate-keyspace: b", "/v3/kv/txn", &txn)
     };
-    assert!(txn(["bA==", "bQ=="]).1.contains("as many keys as it may"), "l and m, beside k");
+    assert!(txn(["bA==", "bQ=="]).1.contains("key limit of 2"), "l and m, beside k");
     assert_eq!(txn(["aw==", "bA=="]).0, 200);
-    ctl(member, &["--keyspace=a", "lease", "grant", "9"]).fails("as many leases as it may");
+    ctl(member, &["--keyspace=a", "lease", "grant", "9"]).fails("lease limit of 1");
 
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
@@ -472,7 +474,7 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     let mut told = client.watch(two).await.unwrap().into_inner();
     assert!(!told.message().await.unwrap().unwrap().canceled);
     let second = told.message().await.unwrap().unwrap();
-    assert!(second.cancel_reason.contains("as many watchers as it may"), "{second:?}");
+    assert!(second.cancel_reason.contains("watcher limit of 1"), "{second:?}");
 
     // One answer takes what a hundred seconds allow.
     ok(member, &["keyspace", "limit", "a", "--bytes-per-second=1kB"]);
@@ -541,7 +543,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     within(member, "b", &["put", "k", "v"]);
 
     // What fails leaves nothing behind, and takes nothing away.
-    ctl(member, &["keyspace", "clone", "a", "b"]).fails("a keyspace of this name exists");
+    ctl(member, &["keyspace", "clone", "a", "b"]).fails("a keyspace with this name already exists");
     assert_eq!(row(member, "b")[1], "serving");
     for (flag, why) in
         [("--rev=3", "compacted"), ("--rev=99", "future"), ("--quota=200kB", "space exceeded")]
@@ -555,10 +557,10 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     json("/v3/keyspace/create", r#"{"name": "half", "to_load": true}"#);
     let id = u64::from_str_radix(&row(member, "half")[6], 16).unwrap();
     let second = format!(r#"{{"name": "half", "cluster_ID": "{id}", "piece": "AQAAAA=="}}"#);
-    assert!(json("/v3/keyspace/load", &second).contains("not the next piece"));
+    assert!(json("/v3/keyspace/load", &second).contains("invalid or out of order"));
     ctl(member, &["--keyspace=half", "get", "k"]).fails("is being restored");
     ctl(member, &["keyspace", "resume", "half"]).fails("is being restored");
-    ctl(member, &["snapshot", "save", &file]).fails("\"half\" (it was only partly loaded)");
+    ctl(member, &["snapshot", "save", &file]).fails("\"half\" (its restore has not finished)");
     ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
     let delete = |id: u64| {
         let told =
@@ -600,8 +602,8 @@ fn a_restore_that_was_killed_goes_on_with_the_same_file_alone() {
     let name = &name.expect("one is killed before its end");
     ok(member, &["keyspace", "limit", name, "--bytes-per-second=0"]);
     let restore = |more: &[&str]| ctl(member, &[&["keyspace", "restore", name], more].concat());
-    restore(&[&other]).fails("a keyspace of this name exists");
-    restore(&[&file, "--rev=5"]).fails("a keyspace of this name exists");
+    restore(&[&other]).fails("a keyspace with this name already exists");
+    restore(&[&file, "--rev=5"]).fails("a keyspace with this name already exists");
     assert_eq!(restore(&[&file]).code, 0);
     assert!(ok(member, &["--keyspace", name, "get", "k", "--prefix"]) == whole);
     restore(&[&file]).fails("was already restored from this source");
@@ -645,7 +647,7 @@ fn a_keyspace_that_has_left_the_memory_comes_back_as_it_was() {
     within("guarded", &get).fails("user name is empty");
     within("suspended", &get).fails("keyspace is suspended");
     within("deleted", &get).fails("keyspace not found");
-    within("limited", &["put", "another", "v"]).fails("keys");
+    within("limited", &["put", "another", "v"]).fails("key limit");
     ok(member, &["snapshot", "save", &cluster.dir.path().join("all.db").display().to_string()]);
     let all = restored(cluster.dir.path(), "all");
     assert_eq!(ok(&all, &[&["--keyspace=saved"][..], &get].concat()), "saved\n");

@@ -394,7 +394,7 @@ fn who_does_not_fit_the_cluster_does_not_join_it() {
         assert!(!wal.exists(), "a refused start wrote something");
     };
     let nobody = format!("x=http://127.0.0.1:{}", free_port());
-    refused("n1", "OWN", &["cannot fetch cluster info from peer urls", "names no other member"]);
+    refused("n1", "OWN", &["cannot fetch cluster info from peer urls", "lists no other member"]);
     refused(
         "n2",
         &format!("OWN,{nobody}"),

@@ -259,7 +259,7 @@ fn the_data_directory_decides_who_a_member_is() {
     if is_quorate() {
         let log = cluster.members[0].log_text();
         let warnings: Vec<&str> =
-            log.lines().filter(|line| line.contains("the data directory decides")).collect();
+            log.lines().filter(|line| line.contains("these flags differ from it")).collect();
         assert_eq!(warnings.len(), 1, "{log}");
         for part in ["--name=another", "--initial-cluster-token", &url, "etcdctl member update"] {
             assert!(warnings[0].contains(part), "{} lacks {part}", warnings[0]);

@@ -352,13 +352,13 @@ fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
     cluster.members[2].kill();
     std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("it goes");
     cluster.members[2].start();
-    cluster.members[2].says(&["a peer refuses this member"]);
+    cluster.members[2].says(&["a peer rejected this member"]);
     // One says so: it goes on, and serves nothing.
     assert!(wait_serving(&cluster.members[2].client(), Duration::from_millis(500)).is_err());
     cluster.members[1].start();
     let status = cluster.members[2].wait_end(PATIENCE);
     let log = cluster.members[2].log_text();
-    assert!(!status.success() && log.contains("is not the one the cluster knows"), "{log}");
+    assert!(!status.success() && log.contains("is not the one registered with"), "{log}");
     // Who has ended may have led: a write on its way to it is lost, and its client is told so.
     let client = cluster.members[0].client();
     if runtime().block_on(async { Client::new(&client).put("meanwhile", "value").await }).is_err() {

@@ -150,9 +150,9 @@ fn a_member_answers_for_what_it_does_not_have() {
     let flags = ["--keyspace-domain=kv.test", "--bcrypt-cost=4"];
     let mut cluster = Cluster::start("relay", 3, &flags);
     let [here, _, there] = &mut cluster.members[..] else { unreachable!("there are three") };
-    ctl(here, &["keyspace", "create", "t", "--copies=4"]).fails("a keyspace has 1 to 7 copies");
+    ctl(here, &["keyspace", "create", "t", "--copies=4"]).fails("invalid replica count");
     ok(here, &["keyspace", "create", "all"]);
-    ctl(here, &["keyspace", "place", "all", "--copies=1"]).fails("made to be on every member");
+    ctl(here, &["keyspace", "place", "all", "--copies=1"]).fails("replicated on every member");
     for (name, on) in [("t", &there.name), ("own", &here.name)] {
         ok(here, &["keyspace", "create", name, "--copies=1"]);
         ok(here, &["keyspace", "place", name, "--on", on]);

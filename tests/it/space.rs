@@ -146,7 +146,7 @@ async fn a_defragmentation_stops_nobody_and_runs_alone() {
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         good += usize::from(output.status.success());
         // Either they met, or one came after the other.
-        assert!(output.status.success() || text.contains("being defragmented already"), "{text}");
+        assert!(output.status.success() || text.contains("already being defragmented"), "{text}");
     }
     assert!(good >= 1);
     let (after, in_use) = sizes(&client).await;
@@ -200,7 +200,7 @@ async fn a_full_disk_still_takes_what_makes_room() {
     until("it is back", || async { client.status().await.is_ok() }).await;
     ctl.ok(&["compact", "--physical", &newest_revision(&ctl)]);
     ctl.ok(&["--command-timeout=60s", "defrag"]);
-    until("there is room again", || async { client.put("again", "x").await.is_ok() }).await;
+    until("space is available again", || async { client.put("again", "x").await.is_ok() }).await;
     assert_eq!(ctl.ok(&["get", "fill/", "--prefix", "--keys-only"]).lines().count(), 20);
     assert!(member.is_running());
 }

@@ -112,7 +112,7 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     member.terminate();
     let mut current = std::fs::read(&segment).expect("a segment");
     std::fs::write(&segment, old).expect("written");
-    refused(member, "the log has lost entries");
+    refused(member, "the WAL has lost entries");
 
     // What a power failure leaves of a write whose first sector was lost.
     let used = current.iter().rposition(|byte| *byte != 0).expect("a batch");
@@ -126,7 +126,7 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     assert!((1008..=1032).contains(&words[0].parse::<u32>().expect("a size")), "{report}");
     let db = member.data_dir.join("member/snap/db");
     let status = tool("quorateutl", &["snapshot", "status", text(&db)]);
-    assert!(status.stderr.contains("invalid tail of the WAL is left out"), "{status:?}");
+    assert!(status.stderr.contains("skipped an invalid tail of the WAL"), "{status:?}");
     serves(member, "second");
     let (bytes, offset) = (format!("\"bytes\":{}", words[0]), format!("\"offset\":{}", words[4]));
     member.says(&["discarding an invalid tail", text(&segment), &bytes, &offset]);

@@ -113,7 +113,7 @@ fn plain_callers_hear_what_is_wrong() {
     it.member.says(&["client sent an HTTP request to an HTTPS server", "127.0.0.1:"]);
     let answer = get(&it.member.client(), &it.authority.file, None, "/version");
     assert!(answer.is_err(), "{answer:?}");
-    it.member.says(&["a TLS handshake on a port without certificates"]);
+    it.member.says(&["a TLS handshake on a port that does not serve TLS"]);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     let mut half = connect();
     assert_eq!(request(&mut half, "/version", false).expect("answered").0, 200);
     assert_eq!(serial(&half), serial(&old));
-    it.member.says(&["cannot use changed certificate files", "does not match"]);
+    it.member.says(&["cannot load the changed certificate files", "does not match"]);
 
     std::fs::write(&it.server.key, key).expect("written");
     let mut new = connect();
@@ -232,11 +232,11 @@ fn strangers_at_the_peers_port_are_answered() {
     assert_eq!(http_get(&peers, "/v3/kv/range").expect("answered").0, 404);
     let raft = http_get(&peers, "/raft/stream/message/1").expect("answered");
     assert_eq!(raft, (412, "incompatible version\n".to_string()));
-    member.says(&["an etcd member tries to reach this one"]);
+    member.says(&["an etcd member tried to connect as a peer"]);
     let mut socket = TcpStream::connect(&peers).expect("it listens");
     socket.write_all(b"\xff\xff\xff\xff neither").expect("sent");
     let mut nothing = Vec::new();
     let _ = socket.read_to_end(&mut nothing);
     assert!(nothing.is_empty());
-    member.says(&["neither a peer's bytes nor HTTP"]);
+    member.says(&["neither the peer protocol nor HTTP"]);
 }

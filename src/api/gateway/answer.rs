@@ -31,7 +31,8 @@ pub async fn unary(
         return Ok(head(200, TonicBody::new(Pieces(unfold(state, long)))));
     }
     let message = messages.next().await?;
-    let message = message.ok_or_else(|| Status::internal("an answer without a message"))?;
+    let message =
+        message.ok_or_else(|| Status::internal("the gRPC response contains no message"))?;
     // The status comes after the message.
     messages.next().await?;
     Ok(page(200, json::from_message(kind, message, "", "")?.into()))
@@ -165,7 +166,7 @@ impl Messages {
                 self.waiting.split_first_chunk::<HEAD_BYTES>()
             {
                 if compressed != 0 {
-                    let text = "an answer is compressed although nobody asked for it";
+                    let text = "the gRPC response is compressed, but compression was not requested";
                     return Err(Status::internal(text));
                 }
                 return Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize));

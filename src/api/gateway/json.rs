@@ -54,7 +54,7 @@ pub fn from_message(
     let mut writer = Writer::new(kind.clone(), message.len(), before);
     writer.write(&mut BytesMut::from(message))?;
     if !writer.is_over() {
-        return Err(Status::internal("an answer ends too early"));
+        return Err(Status::internal("the gRPC response is truncated"));
     }
     let mut text = writer.take();
     text.extend_from_slice(after.as_bytes());

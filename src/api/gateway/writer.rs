@@ -139,7 +139,7 @@ fn put(kind: &Kind, value: Value<'_>, text: &mut Vec<u8>) -> Result<(), Status> 
 }
 
 fn broken() -> Status {
-    Status::internal("an answer is not what its descriptor says")
+    Status::internal("the gRPC response does not match its protobuf descriptor")
 }
 
 /// A number and how long it is; `None` while its end is missing.

@@ -121,8 +121,9 @@ impl Observer {
         }
         if !no_quorum.is_empty() {
             reasons.push(format!(
-                "member {member} holds a replica of {}, without a quorum: bring the unreachable members back, or \
-                 run `quorate ctl keyspace delete NAME --now` and restore from a backup",
+                "member {member} holds a replica of {}, without a quorum: restart the unreachable \
+                 members, or run `quorate ctl keyspace delete NAME --now` and restore from a \
+                 backup",
                 list(&no_quorum)
             ));
         }

@@ -134,7 +134,10 @@ impl Keyspaces for KeyspacesService {
         let members = self.node.members();
         let mut urls = members.iter().flat_map(|member| &member.client_urls);
         if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
-            let why = format!("quorate: its clients would be in the default keyspace, at {url}");
+            let why = format!(
+                "quorate: the host name of keyspace {name:?} conflicts with the member client URL \
+                 {url}; choose another keyspace name"
+            );
             return Err(Status::invalid_argument(why));
         }
         let command = match to_load.then_some(LoadId(load_id)) {
@@ -301,7 +304,8 @@ impl Keyspaces for KeyspacesService {
 
 fn limits_from_proto(limits: pb::KeyspaceLimits) -> Result<Vec<(Limit, u64)>, Status> {
     if limits.history_ms() > 0 && limits.history_revisions() > 0 {
-        let why = "quorate: history is kept by time or by revisions, not by both";
+        let why = "quorate: set the history limit either as a duration or as a number of \
+                   revisions, not both";
         return Err(Status::invalid_argument(why));
     }
     let has_history = limits.history_ms.or(limits.history_revisions).is_some();
@@ -331,6 +335,8 @@ fn phase_from_proto(phase: i32) -> Result<Phase, Status> {
         Ok(pb::KeyspacePhase::Serving) => Ok(Phase::Serving),
         Ok(pb::KeyspacePhase::Suspended) => Ok(Phase::Suspended),
         Ok(pb::KeyspacePhase::Deleted) => Ok(Phase::Deleted),
-        _ => Err(Status::invalid_argument(format!("quorate: phase {phase} cannot be asked for"))),
+        _ => Err(Status::invalid_argument(format!(
+            "quorate: a keyspace cannot be set to phase {phase}; use SERVING, SUSPENDED or DELETED"
+        ))),
     }
 }

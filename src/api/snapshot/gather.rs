@@ -190,7 +190,7 @@ impl Gathering<'_> {
     ) -> Option<Found> {
         let (node, root) = (self.node, self.node.root());
         if listed.keyspace.phase == Phase::Loading {
-            return Some(Found::Missing("it was only partly loaded".into()));
+            return Some(Found::Missing("its restore has not finished".into()));
         }
         if root.catalogue.is_destroyed(group) {
             return Some(Found::Missing("it was deleted".into()));
@@ -230,7 +230,9 @@ impl Gathering<'_> {
         }
         Some(match self.fallback(group, listed).await {
             Some(view) => Found::Unconfirmed(view),
-            None if failures.is_empty() => Found::Missing("no replica has all of it".into()),
+            None if failures.is_empty() => {
+                Found::Missing("no member has a complete replica".into())
+            }
             None => Found::Missing(failures.join("; ")),
         })
     }

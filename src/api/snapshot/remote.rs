@@ -59,7 +59,7 @@ impl Fetcher {
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         let mut client = KeyspacesClient::new(self.relay.to(&self.node, member));
         let response = within(&self.node, patience, client.export(request)).await;
-        let response = response.ok_or("no answer in time")?;
+        let response = response.ok_or("the request timed out")?;
         let mut stream = response.map_err(|status| status.message().to_string())?.into_inner();
 
         let mut message = self.receive(&mut stream, FIRST_MESSAGE_TIMEOUT).await?;

@@ -120,7 +120,7 @@ impl Section {
 
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), String> {
         if bytes.len() as u64 > self.remaining() {
-            return Err("the export is longer than announced".into());
+            return Err("the export is larger than its announced size".into());
         }
         match &mut self.backing {
             Backing::Memory(held) => held.extend_from_slice(bytes),

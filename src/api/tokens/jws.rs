@@ -52,7 +52,7 @@ impl Jws {
     pub fn new(name: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Jws, String> {
         let (name, method) = METHODS.into_iter().find(|(it, _)| *it == name).ok_or_else(|| {
             let names = METHODS.map(|(name, _)| name).join(", ");
-            format!("sign-method={name} is not known: use one of {names}")
+            format!("unknown sign-method={name}: use one of {names}")
         })?;
         let jws = Jws { method: name, keys: Keys::new(name, method, private, public)? };
         if !matches!(jws.keys, Keys::Pair { private: None, .. }) {

@@ -16,7 +16,7 @@ impl Follower<'_> {
     pub(super) fn diverged(&self, evidence: &str, stored: &KeyspaceState) -> Stop {
         let (name, revision) = (&self.name, stored.revision);
         Stop::Diverged(format!(
-            "keyspace {name} does not continue the backup's revision {revision}: {evidence}"
+            "keyspace {name} has diverged from the backup at revision {revision}: {evidence}"
         ))
     }
 
@@ -51,7 +51,7 @@ impl Follower<'_> {
             {
                 return Ok(None);
             }
-            Some(_) => return Err(self.diverged("its history has another hash", stored)),
+            Some(_) => return Err(self.diverged("the hash of its history differs", stored)),
             None => return Ok(None),
         }
         let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
@@ -72,7 +72,9 @@ impl Follower<'_> {
             yield_now().await;
         }
         if digest != stored.digest {
-            return Err(self.diverged("its last revisions have other changes", stored));
+            return Err(
+                self.diverged("its most recent revisions contain different changes", stored)
+            );
         }
         self.update(|progress| {
             (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
@@ -95,18 +97,20 @@ impl Follower<'_> {
         if let Some(witness) = &stored.witness
             && self.source.contradicts(witness).await?
         {
-            return Err(self.diverged("it lacks a write that the backup has", stored));
+            return Err(self.diverged("it is missing a write that the backup has", stored));
         }
         if stored.base.is_some() {
             self.shared.log(&format!(
-                "keyspace {}: cannot prove that the cluster continues revision {}, usually because of a \
-                 compaction; taking a new base",
+                "keyspace {}: cannot verify that the cluster continues from revision {}, usually \
+                 because of a compaction; taking a new base snapshot",
                 self.name, stored.revision
             ));
         }
         self.shared.journal(|journal, now| {
             if let Some(liveness) = journal.liveness.get_mut(&self.id) {
-                liveness.problem.get_or_insert_with(|| "its base is being taken".to_string());
+                liveness
+                    .problem
+                    .get_or_insert_with(|| "its base snapshot is in progress".to_string());
             }
             if stored.base.is_some() {
                 journal.stall_one(self.id, now);

@@ -105,12 +105,12 @@ impl StoreSource {
         let wal = scan.open().map_err(|error| unusable(error.to_string()))?;
         let StoreIdentity { cluster, node, incarnation } = self.applier.store().identity();
         if *wal.identity() != (WalIdentity { cluster, node, incarnation }) {
-            return Err(unusable("it belongs to another data directory than the store".into()));
+            return Err(unusable("it and the store belong to different data directories".into()));
         }
         self.warnings.extend(torn_tail.map(|tail| {
             format!(
-                "an invalid tail of the WAL is left out, {tail}: expected after a power failure, but \
-                 if it is damage, acknowledged writes are missing"
+                "skipped an invalid tail of the WAL, {tail}: this is expected after a power \
+                 failure, but if the disk damaged it, acknowledged writes are missing"
             )
         }));
         let (mut entries, mut undecided) = (0, 0);
@@ -134,13 +134,14 @@ impl StoreSource {
                 }
                 Some(log) if before.applied < log.start.0 && !before.is_empty() => {
                     return Err(unusable(format!(
-                        "the store file is older than the WAL: for group {group} it ends at entry \
-                         {}, and the WAL starts after entry {}",
+                        "the store file is older than the WAL: for Raft group {group} it ends at \
+                         entry {}, and the WAL starts after entry {}",
                         before.applied, log.start.0
                     )));
                 }
                 Some(_) if !before.is_as_installed() => self.warnings.push(format!(
-                    "for group {group} the WAL in {} is older than the store file and was not used",
+                    "for Raft group {group}, the WAL in {} is older than the store file and was \
+                     not used",
                     dir.display()
                 )),
                 _ => {}
@@ -209,7 +210,8 @@ impl StoreSource {
             return Ok(());
         }
         Err(RestoreError::NoSource(format!(
-            "{} is empty: its member had not yet received the cluster's state; use another member's",
+            "{} is empty: its member had not yet received the cluster's state; use the store file \
+             of another member",
             self.applier.store().path().display()
         )))
     }
@@ -221,12 +223,12 @@ impl StoreSource {
     /// Why `view` has nothing for a keyspace of the catalogue.
     pub(crate) fn why_missing(&self, listed: &Listed) -> String {
         if listed.keyspace.phase == Phase::Loading {
-            return "it was only partly loaded".into();
+            return "its restore had not finished".into();
         }
         let (root, node) = (self.applier.root(), self.applier.store().identity().node);
         match listed.placement.as_ref().filter(|it| !it.homes.contains(&node)) {
             Some(placement) => format!("its replicas are on {}", root.names_of(&placement.homes)),
-            None => "the member had not received all of it".into(),
+            None => "the member's replica was incomplete".into(),
         }
     }
 }
@@ -329,7 +331,10 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
         return Err(damaged(problem.offset, format!("{} ({hint})", problem.what)));
     }
     if !store.group_metas().contains_key(&GroupId::ROOT) {
-        return Err(damaged(0, "expected group 1, found a store that was never founded".into()));
+        return Err(damaged(
+            0,
+            "the store was never initialized: it has no default keyspace".into(),
+        ));
     }
     let (policy, cache_bytes) = (CheckpointPolicy::default(), options.cache_bytes as u64);
     Applier::open(store, path.into(), 0, policy, cache_bytes).map_err(unsound)

@@ -22,7 +22,7 @@ impl Ways {
             Told::Room(group) => {
                 tracing::info!(
                     keyspace = telling.keyspace(group),
-                    "there is room again: disarming the alarm NOSPACE"
+                    "space is available again; disarming the NOSPACE alarm"
                 );
             }
             Told::Disk(report) => match metrics.set_disk(report) {
@@ -32,12 +32,12 @@ impl Ways {
                     "wal-free-bytes" = report.wal_free_bytes,
                     "{report}"
                 ),
-                _ => tracing::info!("the disk has room again; this member accepts writes"),
+                _ => tracing::info!("disk space is available again; this member accepts writes"),
             },
             Told::SnapshotTooLarge(group) => tracing::warn!(
                 keyspace = telling.keyspace(group),
-                "no room for the leader's snapshot; the store's disk must hold a second copy of the keyspace. \
-                 Free space on it; the transfer is retried"
+                "not enough disk space for the leader's snapshot, which needs a second copy of \
+                 the keyspace; free space on the store's disk and the transfer will be retried"
             ),
             Told::Offered { group, to, meta } => {
                 metrics.snapshot_send_begun(group, to, self.shared.io.clock.now());
@@ -46,7 +46,7 @@ impl Ways {
             Told::Installed { group, meta } => telling.snapshot_applied(group, &meta),
             Told::Saved(written) => {
                 metrics.saved(written);
-                tracing::debug!(?written, "a checkpoint is durable");
+                tracing::debug!(?written, "checkpoint completed");
             }
             Told::Compacted(done) => {
                 metrics.versions_compacted.fetch_add(done.removed, Ordering::Relaxed);

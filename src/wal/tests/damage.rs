@@ -191,7 +191,7 @@ fn a_file_of_another_log_is_refused() {
     let foreign = [
         ("cluster", WalIdentity { cluster: ClusterId(0xbad), ..identity() }),
         ("member", WalIdentity { node: NodeId(0xbad), ..identity() }),
-        ("incarnation", WalIdentity { incarnation: Incarnation(0xbad), ..identity() }),
+        ("directory ID", WalIdentity { incarnation: Incarnation(0xbad), ..identity() }),
     ];
     for (name, id) in foreign {
         let other = MemDisk::new(2);

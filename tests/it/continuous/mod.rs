@@ -104,7 +104,7 @@ fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
         stop 3; eventually ctl --keyspace near put k 3
         eventually grep 'followed{keyspace="far"} 0' metrics
         eventually grep 'revision{keyspace="near"} [2-9]' metrics
-        if unfollow; then exit 1; fi; grep "keyspace far cannot be followed" backup.log
+        if unfollow; then exit 1; fi; grep "keyspace far cannot be backed up" backup.log
         refused "keyspace far" once
         has "keyspace far: revision 3 .*not followed" quorate utl backup list kept
         refused "keyspace far" quorate utl backup verify kept
@@ -130,7 +130,7 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
         done >/dev/null 2>&1 & writer=$!
         several() { test "$(count '*.base.gz')" -ge 5; }
         eventually several; touch enough; wait $writer; unfollow; down
-        test -z "$(grep "cannot prove" backup.log)"
+        test -z "$(grep "cannot verify" backup.log)"
         quorate utl backup verify kept; quorate utl backup list kept >listed
         awk '/^history/ { if (NR > 1 && $4 > last + 0) exit 1; last = $6 }' listed
         for base in $(awk '/^history/ && $4 > 2 { print $4 - 1 }' listed | sort -u); do
@@ -298,7 +298,7 @@ fn format_1_is_restored_and_added_to() {
         refused "not covered" restore no --to-time 2026-12-26T10:10:09Z
         # With the default flags the cluster has the fixture's ID.
         identity="--initial-cluster default=http://localhost:2380 --initial-advertise-peer-urls http://localhost:2380"
-        has "keyspace team is as of the snapshot" restore one; up one
+        has "keyspace team is restored from the snapshot" restore one; up one
         test "$(keys) $(value --keyspace team who)" = "b leased first"
         has "TTL(900s)" ctl lease timetolive 0220034920bb4e5b
         ctl put c 1; once; test "$(ls kept | wc -l)" = 1; down

@@ -205,6 +205,21 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
 }
 
 #[test]
+fn an_export_is_not_mistaken_for_a_snapshot_of_an_earlier_release() {
+    let cluster = Cluster::start("export-warning", 1, &[]);
+    let member = &cluster.members[0];
+    ok(member, &["keyspace", "create", "a"]);
+    for name in ["a", "default"] {
+        let file = path(&cluster, &format!("{name}.db"));
+        let exported = ctl(member, &["keyspace", "export", name, &file]);
+        assert_eq!(exported.code, 0, "{exported:?}");
+        for ran in [exported, utl(&["snapshot", "status", &file])] {
+            assert!(!ran.stderr.contains("earlier release"), "{name}: {ran:?}");
+        }
+    }
+}
+
+#[test]
 fn every_tool_reads_a_store_file_with_its_wal() {
     let mut old = Cluster::start("store-file", 1, &[]);
     let member = &mut old.members[0];
@@ -221,7 +236,7 @@ fn every_tool_reads_a_store_file_with_its_wal() {
     ok(member, &["--keyspace=t", "put", "k", "second"]);
     let hash = ok(member, &["endpoint", "hashkv"]).split(", ").nth(1).expect("a hash").to_string();
     let db = &db.display().to_string();
-    tool("quorateutl", &["snapshot", "status", db]).fails("belongs to a running member");
+    tool("quorateutl", &["snapshot", "status", db]).fails("is in use by a running member");
     member.kill();
     std::fs::write(db, &checkpoint).expect("written");
     let (copy, wal) = (path(&old, "copy.db"), wal.display().to_string());
@@ -251,7 +266,7 @@ fn every_tool_reads_a_store_file_with_its_wal() {
     let foreign = member.data_dir.join("member/wal").display().to_string();
     new.members[0].kill();
     tool("quorateutl", &["snapshot", "status", &copy, "--source-wal-dir", &foreign])
-        .fails("it belongs to another data directory");
+        .fails("belong to different data directories");
 }
 
 #[test]

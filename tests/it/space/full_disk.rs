@@ -156,12 +156,12 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
         .output()
         .expect("the tool runs");
     let diagnosis = String::from_utf8_lossy(&diagnosis.stdout);
-    assert!(diagnosis.contains("the disk of its store needs"), "{diagnosis}");
+    assert!(diagnosis.contains("the disk that holds its store needs"), "{diagnosis}");
 
     std::fs::remove_file(filler).expect("it is there");
     until("it accepts writes again", || async { clients[0].put("again", "v").await.is_ok() }).await;
     let (key, range_end) = ("k/".into(), "k0".into());
     let count = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
     assert_eq!(clients[0].range(count).await.expect("a range").count, 80);
-    full.says(&["the disk has room again"]);
+    full.says(&["disk space is available again"]);
 }

@@ -200,7 +200,7 @@ fn options(forms: &mut Vec<Form>) {
     }
     for method in ["none", "hs256"] {
         forms.push(Form {
-            expected: Err("is not known"),
+            expected: Err("unknown sign-method"),
             ..Form::new("unknown method", method, "a secret", PRIVATE)
         });
     }
