@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate::btree::{Store, StoreOptions, format_of};
 use quorate::codec::command::decode_proposal;
 use quorate::io::MemDisk;
+use quorate::io::mem_disk::{CrashMode, CrashPlan};
 use quorate::multiraft::{ApplyJob, NodeMessage, RootState};
 use quorate::node::upgrade::UpgradeConfig;
 use quorate::node::{Action, Token};
@@ -105,7 +106,7 @@ impl World {
             5 => self.swap_binary(any, OLD, down_us),
             6 => self.forward_garbage(any, draw as u64),
             7 | 8 => {
-                self.ask_to_finalize(any);
+                self.ask_to_finalize(any)?;
                 // The race that the preparation is there for.
                 if what == 8 {
                     self.swap_binary(up[(draw >> 8) % up.len()], OLD, down_us);
@@ -141,12 +142,15 @@ impl World {
         }
     }
 
-    fn ask_to_finalize(&mut self, m: usize) {
+    fn ask_to_finalize(&mut self, m: usize) -> Checked {
         if self.runs(m) == Some(NEW) {
+            // The transport keeps all peers connected; here a connection is made only for a message.
+            self.dial_everybody(m)?;
             self.note(|| format!("{m} is asked to finalize the upgrade"));
             self.chaos.upgrades.is_asked = true;
             self.tell_after(1, m, Action::FinalizeUpgrade { token: Token(0) });
         }
+        Ok(())
     }
 
     /// If the leader appended it, every member would stop.
@@ -172,10 +176,12 @@ impl World {
         if slot.birth.binary.supported == NEW {
             return Ok(());
         }
-        let required = required_versions(&slot.disk);
-        if required == [OLD, NEW] && slot.damaged.is_none() {
-            // The real binary takes the second page for damaged, and uses the first.
-            let disk = Arc::new(slot.disk.fork());
+        // What the next process reads: after a kill, that includes writes that were not synced.
+        let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
+        let required = required_versions(&disk);
+        if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
+            // The real binary takes the newer page for damaged, and uses the other.
+            let disk = Arc::new(disk);
             if let Ok(store) = Store::open(disk, Path::new(STORE), StoreOptions::default()) {
                 ensure!(
                     store.group_metas() == store.older_group_metas(),
@@ -285,9 +291,7 @@ impl World {
         let end_us = self.now_us + self.bound_us();
         while can_finalize(self) && !is_final(self) && self.now_us < end_us {
             if let Some(m) = self.up().into_iter().find(|m| !self.is_removed(*m)) {
-                // The transport keeps all peers connected; here a connection is made only for a message.
-                self.dial_everybody(m)?;
-                self.ask_to_finalize(m);
+                self.ask_to_finalize(m)?;
             }
             self.run_to(self.now_us + self.plan.election_us(), is_final)?;
         }
