@@ -59,12 +59,67 @@ struct ConfChange {
     context: Bytes,
 }
 
+/// `etcdserverpb.Request`, of the v2 API. etcd keeps its members' attributes and its version under `/0/`.
+#[derive(Clone, PartialEq, Message)]
+struct Request {
+    #[prost(bytes = "bytes", tag = "2")]
+    v2_method: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    v2_path: Bytes,
+}
+
+/// The fields of `etcdserverpb.InternalRaftRequest` that change nothing.
+#[derive(Clone, PartialEq, Message)]
+struct ReadRequest {
+    #[prost(message, optional, tag = "10")]
+    alarm: Option<AlarmRequest>,
+    #[prost(bytes = "bytes", optional, tag = "1012")]
+    authenticate: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1102")]
+    get_user: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1106")]
+    list_users: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1107")]
+    list_roles: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1202")]
+    get_role: Option<Bytes>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct AlarmRequest {
+    /// 0 lists the alarms.
+    #[prost(int32, tag = "1")]
+    action: i32,
+}
+
+impl Entry {
+    /// False only for an entry that is known to change no key, lease, user, alarm or membership. etcd 3.4
+    /// does not record in its database that it has applied these, and writes some at every start.
+    fn may_change_state(&self) -> bool {
+        if self.kind != 0 {
+            // The first entry adds the first member, who is in the database from the start.
+            return self.index > 1;
+        }
+        let is_housekeeping = Request::decode(self.data.clone()).is_ok_and(|it| {
+            matches!(&it.v2_method[..], b"QGET" | b"SYNC")
+                || &it.v2_method[..] == b"PUT" && it.v2_path.starts_with(b"/0/")
+        });
+        let is_read = ReadRequest::decode(self.data.clone()).is_ok_and(|it| {
+            let reads = [it.authenticate, it.get_user, it.list_users, it.list_roles, it.get_role];
+            it.alarm.is_some_and(|alarm| alarm.action == 0) || reads.iter().any(Option::is_some)
+        });
+        !(self.data.is_empty() || is_housekeeping || is_read)
+    }
+}
+
 /// What the log says.
 #[derive(Debug, Default)]
 struct Log {
     metadata: Option<Metadata>,
     /// The newest entry.
     last: u64,
+    /// The newest entry that may have changed the state.
+    last_change: u64,
     /// That it has added.
     members: Vec<Member>,
 }
@@ -82,7 +137,7 @@ pub struct EtcdDirectory {
     pub state: Snapshot,
     /// The newest entry that the state has; not told by tools up to 3.4.
     pub applied: u64,
-    /// The newest entry of the log.
+    /// The newest entry of the log that may have changed the state.
     pub last: u64,
 }
 
@@ -102,7 +157,7 @@ impl EtcdDirectory {
         let Source::Snapshot(state) = open(disk, &path)? else {
             return Err(RestoreError::NoSnapshot { path });
         };
-        let Log { metadata, last, members: added } = read_log(disk, wal_dir)?;
+        let Log { metadata, last, last_change, members: added } = read_log(disk, wal_dir)?;
         let metadata = metadata.ok_or(RestoreError::NoSnapshot { path: wal_dir.into() })?;
         let is_fresh = last == added.len() as u64;
         let meta = state.rows("meta")?;
@@ -118,7 +173,7 @@ impl EtcdDirectory {
             members: if is_fresh { added } else { members },
             state,
             applied: index.map_or(0, u64::from_be_bytes),
-            last,
+            last: last_change,
         })
     }
 
@@ -168,6 +223,11 @@ fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
                 ENTRY => {
                     let entry = Entry::decode(record.data).map_err(|_| damaged())?;
                     log.last = entry.index;
+                    log.last_change = match entry.may_change_state() {
+                        true => entry.index,
+                        // It may replace entries of an earlier term.
+                        false => log.last_change.min(entry.index.saturating_sub(1)),
+                    };
                     if entry.kind == 1 {
                         let change = ConfChange::decode(entry.data).map_err(|_| damaged())?;
                         log.members.extend(rows::to_member(&change.context));
@@ -179,4 +239,31 @@ fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
         }
     }
     Ok(log)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_entries_that_are_known_to_change_nothing_may_be_unapplied() {
+        let changes = |kind, index, data: Vec<u8>| {
+            Entry { kind, index, data: data.into() }.may_change_state()
+        };
+        let v2 = |method: &'static str, path: &'static str| {
+            Request { v2_method: method.into(), v2_path: path.into() }.encode_to_vec()
+        };
+        let alarm = |action| {
+            ReadRequest { alarm: Some(AlarmRequest { action }), ..ReadRequest::default() }
+                .encode_to_vec()
+        };
+        for data in [Vec::new(), v2("PUT", "/0/members/1/attributes"), v2("QGET", ""), alarm(0)] {
+            assert!(!changes(0, 5, data));
+        }
+        let put = b"\x22\x06\x0a\x01k\x12\x01v".to_vec();
+        for data in [put, v2("PUT", "/1/key"), alarm(1), vec![0xff]] {
+            assert!(changes(0, 5, data));
+        }
+        assert!(!changes(1, 1, Vec::new()) && changes(1, 5, Vec::new()));
+    }
 }

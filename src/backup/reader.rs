@@ -294,7 +294,8 @@ impl Snapshot {
         let bucket = |name: &str| bucket_of(group, name);
         let (compact_revision, compaction_pending) = self.compaction(group)?;
         let mut import = Import::new(store, group, compact_revision);
-        let mut revision = self.history(&bucket("key"), &mut import)?;
+        // Before 3.4.34 and 3.5.16, etcd's compaction also removed the newest version if it was a tombstone.
+        let mut revision = self.history(&bucket("key"), &mut import)?.max(compact_revision);
         let (mut heard_of, mut alive) = (Vec::new(), None);
         for changes in after {
             let changes = changes?;
@@ -330,9 +331,6 @@ impl Snapshot {
             alarms: alarms.collect(),
             auth: self.users(group)?,
         };
-        if compact_revision > revision {
-            return Err(self.wrong("meta", "a compact revision no later than the current revision"));
-        }
         Ok(import.finish(state)?)
     }
 

@@ -3,17 +3,18 @@
 mod stores;
 
 use super::{
-    Contents, PieceSum, Progress, SnapshotWriter, Source, Status, WalSource, open, open_with,
+    Contents, PieceSum, Progress, SnapshotWriter, Source, Status, WalSource, open, open_with, rows,
 };
 use crate::io::{Disk, MemDisk, OpenMode};
+use crate::node::action::Action;
 use crate::node::boot::{BootConfig, BootError, Founding, boot};
 use crate::node::config::CoreConfig;
 use crate::node::restore::{RestoreError, RestoreSource as _, Restored, restore};
 use crate::node::survivor::{self, Tail};
 use crate::node::tests::cluster::{Cluster, founders, group_ids, lived};
 use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
-use crate::types::command::RangeRequest;
-use crate::types::{ClusterId, GroupId, Incarnation, KeyRange, Member as Row, NodeId};
+use crate::types::command::{CompactRequest, RangeRequest};
+use crate::types::{ClusterId, Command, GroupId, Incarnation, KeyRange, Member as Row, NodeId};
 use bytes::Bytes;
 use std::path::Path;
 
@@ -223,6 +224,25 @@ fn the_status_of_a_file_is_that_of_what_it_was_made_of() {
     assert_eq!(file, state);
     assert_eq!(file.revision, old.view(id, GroupId::ROOT).revision());
     assert!(file.total_keys > 60, "{file:?}");
+}
+
+/// etcd 3.4 removes a tombstone at the compact revision, even if it is the newest version.
+#[test]
+fn a_compaction_after_the_newest_version_gives_the_revision() {
+    let mut old = Cluster::settled(1, 1, |_| {});
+    let (id, group) = (old.ids()[0], GroupId::ROOT);
+    old.write(id, group, "k", "v").unwrap();
+    let command = Command::Compact(CompactRequest { revision: 2, physical: true });
+    old.call(id, |token| Action::Propose { group, token, command }).unwrap();
+    let mut bytes = snapshot(&old, id);
+    bytes.truncate(bytes.len() - 32);
+    for row in [rows::FINISHED_COMPACT, rows::SCHEDULED_COMPACT] {
+        let at = bytes.windows(row.len()).position(|window| window == row).unwrap();
+        assert_eq!(std::mem::replace(&mut bytes[at + row.len() + 7], 3), 2);
+    }
+    let config = restore_config(&new_rows(1), 0, 0);
+    let restored = restore(&dyn_disk(&MemDisk::new(5)), &mut opened(&bytes).unwrap(), &config);
+    assert_eq!(restored.unwrap().revisions, [(group, 3)]);
 }
 
 #[test]

@@ -230,8 +230,10 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
         Ok(EtcdMember { is_fresh: true, .. })
         | Ok(EtcdMember { is_alone: true, is_applied: true, .. }) => return Ok(()),
         Ok(EtcdMember { is_alone: true, .. }) => (
-            format!("{dir} is the data directory of an etcd server that was not shut down cleanly"),
-            "start etcd on it again, and stop it with SIGTERM",
+            format!(
+                "{dir} is an etcd data directory whose database may lack the last writes in its WAL"
+            ),
+            "start etcd on it again, put any key, and stop it with SIGTERM",
         ),
         Ok(_) => (
             format!("{dir} is an etcd data directory from a cluster with several members"),

@@ -414,7 +414,8 @@ async fn who_is_about_to_join_is_told_who_is_in_the_cluster() {
         let page = Bytes::from_static(b"HTTP/1.1 400 Bad Request\r\n\r\n");
         connection.writer.write_all(page).await.unwrap();
     });
-    assert!(roster::ask(&b.io, &addr).await.is_err());
+    let error = roster::ask(&b.io, &addr).await.unwrap_err().to_string();
+    assert!(error.contains("etcd and Quorate members cannot be mixed"), "{error}");
     web.await.unwrap();
     assert!(matches!(roster::ask(&b.io, &addr).await, Err(wire::StreamError::Io(_))));
 }

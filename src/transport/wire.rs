@@ -37,6 +37,9 @@ pub enum StreamError {
     Ended(&'static str),
 }
 
+const ANSWERS_IN_HTTP: &str = "it answers in HTTP, so it is an etcd member or a client URL; \
+    etcd and Quorate members cannot be mixed in one cluster (see docs/migration.md)";
+
 pub struct FrameReader {
     half: Box<dyn ReadHalf>,
     buf: BytesMut,
@@ -55,6 +58,10 @@ impl FrameReader {
         silence: Duration,
     ) -> Result<Bytes, StreamError> {
         loop {
+            // As a frame's length, these bytes are far above every limit.
+            if self.buf.starts_with(b"HTTP") {
+                return Err(StreamError::Ended(ANSWERS_IN_HTTP));
+            }
             if let Some(payload) = split_frame(&mut self.buf, bytes_max)? {
                 let small = payload.len() <= COPY_BYTES_MAX;
                 return Ok(if small { Bytes::copy_from_slice(&payload) } else { payload });
