@@ -6,7 +6,7 @@ use super::World;
 use super::event::Event;
 use crate::history::{Answer, Call, CallId};
 use crate::safety::{Checked, ensure};
-use quorate::mvcc::{LateRange, RangeRead, ReadError, TxnRead};
+use quorate::mvcc::{KeyspaceView, LateRange, RangeRead, ReadError, TxnRead};
 use quorate::types::auth::Caller;
 use quorate::types::reply::{KeyValue, RangeReply};
 use quorate::types::{ApiError, GroupId, LogIndex};
@@ -86,6 +86,16 @@ impl Reading {
         Ok(self.left.is_empty())
     }
 
+    /// Moves the read to a newer view, as for a client that has stalled. One whose revision is
+    /// compacted stays where it is.
+    fn suspend_and_resume(&mut self, view: KeyspaceView) {
+        if let Some(read) = self.left.front_mut().filter(|_| self.measured.is_some())
+            && let Some(Ok(resumed)) = read.suspend().map(|suspended| suspended.resume(view))
+        {
+            *read = resumed;
+        }
+    }
+
     fn answer(self) -> Answer {
         let (mut answer, mut done) = (self.answer, self.done.into_iter());
         match &mut answer {
@@ -154,6 +164,11 @@ impl World {
         // Given up meanwhile.
         let Some(mut reading) = self.slots[m].readings.remove(&call) else { return Ok(()) };
         let steps = self.decisions.noise.between(1, STEPS_MAX) as usize;
+        if let Some((group, ..)) = reading.shown.as_ref().filter(|_| steps.is_multiple_of(8))
+            && let Some(view) = self.live(m).view(*group)
+        {
+            reading.suspend_and_resume(view);
+        }
         match reading.turn(steps) {
             Ok(false) => {
                 self.slots[m].readings.insert(call, reading);

@@ -10,9 +10,9 @@
 //! `node::lanes`.
 
 use super::convert::reply_op_to_proto;
-use super::pieces::{Made, pieces};
+use super::pieces::{Made, suspendable_pieces};
 use super::proto::etcdserverpb as pb;
-use super::reading::Measured;
+use super::reading::{Measured, Paused};
 use super::wire::{DELETED_TAG, ENTRIES_TAG, put_entry};
 use crate::mvcc::RangeRead;
 use crate::node::NodeHandle;
@@ -44,7 +44,7 @@ pub struct Draft {
 enum Part {
     Bytes(Bytes),
     /// With the tag that each has.
-    Entries(u32, Box<RangeRead>),
+    Entries(u32, Paused),
 }
 
 impl Draft {
@@ -65,7 +65,7 @@ impl Draft {
     }
 
     fn entries(&mut self, tag: u32, read: RangeRead, bytes: usize) {
-        self.parts.push_back(Part::Entries(tag, Box::new(read)));
+        self.parts.push_back(Part::Entries(tag, Paused::Pinned(Box::new(read))));
         self.len += bytes;
     }
 
@@ -135,8 +135,8 @@ impl Draft {
         head.put_u8(0);
         head.put_u32(len);
         self.parts.push_front(Part::Bytes(head.freeze()));
-        let rest = Rest { parts: self.parts, _place: place };
-        let pieces = pieces(node, rest, Patience::ANSWER, piece);
+        let rest = Rest { parts: self.parts, place: Some(place) };
+        let pieces = suspendable_pieces(node, rest, Patience::ANSWER, Rest::suspend, piece);
         let body = LongBody { pieces, is_over: false };
         let mut response = Response::new(T::default());
         response.extensions_mut().insert(Long(Arc::new(Mutex::new(Some(body)))));
@@ -157,7 +157,18 @@ impl Long {
 /// What is still to be sent.
 struct Rest {
     parts: VecDeque<Part>,
-    _place: Place,
+    /// `None` after a suspension.
+    place: Option<Place>,
+}
+
+impl Rest {
+    fn suspend(self) -> Option<Rest> {
+        let parts = self.parts.into_iter().map(|part| match part {
+            Part::Entries(tag, read) => Some(Part::Entries(tag, read.suspend()?)),
+            bytes => Some(bytes),
+        });
+        Some(Rest { parts: parts.collect::<Option<_>>()?, place: None })
+    }
 }
 
 pub struct LongBody {
@@ -172,6 +183,10 @@ async fn piece(node: NodeHandle, mut rest: Rest) -> Made<Bytes, Rest> {
             Some(Part::Bytes(bytes)) => return Ok(Some((bytes, rest))),
             Some(Part::Entries(tag, read)) => (tag, read),
         };
+        if rest.place.is_none() {
+            rest.place = Some(node.place().await?);
+        }
+        let read = read.resume(&node)?;
         let (mut read, mut out) = (Some(read), BytesMut::with_capacity(PIECE_BYTES + 4096));
         let made = node.in_turns(move || {
             let totals = read.as_mut()?.turn(&mut { TURN_STEPS }, &mut |found| {
@@ -189,7 +204,7 @@ async fn piece(node: NodeHandle, mut rest: Rest) -> Made<Bytes, Rest> {
         });
         let (bytes, read) = made.await?.map_err(|error| node.read_failed(error.into()))?;
         if let Some(read) = read {
-            rest.parts.push_front(Part::Entries(tag, read));
+            rest.parts.push_front(Part::Entries(tag, Paused::Pinned(read)));
         }
         // A range may have ended right where the piece before it did.
         if !bytes.is_empty() {

@@ -21,7 +21,24 @@ where
     F: Fn(NodeHandle, R) -> Fut + Copy + Send + Unpin + 'static,
     Fut: Future<Output = Made<P, R>> + Send + 'static,
 {
-    let lent = node.lend(rest, patience);
+    suspendable_pieces(node, rest, patience, |_| None, make)
+}
+
+/// Like `pieces`, but a client that stalls is not cut off if `suspend` can release what `rest` pins.
+pub fn suspendable_pieces<P, R, F, Fut>(
+    node: &NodeHandle,
+    rest: R,
+    patience: Patience,
+    suspend: fn(R) -> Option<R>,
+    make: F,
+) -> BoxStream<P>
+where
+    P: Send + 'static,
+    R: Send + 'static,
+    F: Fn(NodeHandle, R) -> Fut + Copy + Send + Unpin + 'static,
+    Fut: Future<Output = Made<P, R>> + Send + 'static,
+{
+    let lent = node.lend_suspendable(rest, patience, suspend);
     let node = node.clone();
     let step = move |lent: Option<Lent<R>>| {
         let node = node.clone();

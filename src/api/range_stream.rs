@@ -3,8 +3,9 @@
 
 use super::convert::{range_from_proto, range_reply_to_proto};
 use super::header::header;
-use super::pieces::{Made, pieces};
+use super::pieces::{Made, suspendable_pieces};
 use super::proto::etcdserverpb as pb;
+use super::reading::Paused;
 use crate::mvcc::{RangeRead, Totals};
 use crate::node::NodeHandle;
 use crate::node::lanes::{Patience, Place, TURN_STEPS};
@@ -44,8 +45,7 @@ pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
 struct Rest {
     /// Goes with the last piece; `None` after it.
     header: Option<pb::ResponseHeader>,
-    read: RangeRead,
-    /// From the second piece on.
+    /// From the second piece on, except after a suspension.
     place: Option<Place>,
     /// The next piece so far.
     kvs: Vec<KeyValue>,
@@ -58,8 +58,8 @@ struct Rest {
 impl Rest {
     /// Goes on with the piece; whether it is complete, and then the totals with the last one. It has
     /// one entry too many otherwise: only who knows of a next one knows that this was not the last.
-    fn turn(&mut self) -> Result<Option<Option<Totals>>, StorageError> {
-        let Rest { read, kvs, bytes, keys, bytes_max, .. } = self;
+    fn turn(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
+        let Rest { kvs, bytes, keys, bytes_max, .. } = self;
         let totals = read.turn(&mut { TURN_STEPS }, &mut |found| {
             let is_enough = kvs.len() >= *keys || *bytes >= *bytes_max;
             let kv = found.key_value()?;
@@ -76,35 +76,48 @@ impl Rest {
 pub fn stream(node: &NodeHandle, read: RangeRead) -> BoxStream<pb::RangeStreamResponse> {
     let rest = Rest {
         header: Some(header(node, read.revision())),
-        read,
         place: None,
         kvs: Vec::new(),
         bytes: 0,
         keys: KEYS_FIRST,
         bytes_max: node.limits().request_bytes_max,
     };
-    pieces(node, rest, Patience::ANSWER, next)
+    let read = Paused::Pinned(Box::new(read));
+    suspendable_pieces(node, (Some(read), rest), Patience::ANSWER, suspend, next)
 }
 
-async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::RangeStreamResponse, Rest> {
-    if rest.header.is_none() {
-        return Ok(None);
-    }
+/// The read is `None` after the last piece.
+type State = (Option<Paused>, Rest);
+
+/// A client decodes a whole piece, and may buffer many, before the server sees any progress. So no
+/// length of silence shows that it has given up.
+fn suspend((read, rest): State) -> Option<State> {
+    let read = match read {
+        Some(read) => Some(read.suspend()?),
+        None => None,
+    };
+    Some((read, Rest { place: None, ..rest }))
+}
+
+async fn next(node: NodeHandle, (read, mut rest): State) -> Made<pb::RangeStreamResponse, State> {
+    let Some(read) = read else { return Ok(None) };
+    let mut read = read.resume(&node)?;
     let failed = |error: StorageError| node.read_failed(error.into());
-    let at_once = if rest.place.is_none() { rest.turn().map_err(failed)? } else { None };
+    let at_once = if rest.place.is_none() { rest.turn(&mut read).map_err(failed)? } else { None };
     let totals = match at_once {
         Some(totals) => totals,
         None => {
             if rest.place.is_none() {
                 rest.place = Some(node.place().await?);
             }
-            let mut slot = Some(rest);
+            let mut slot = Some((read, rest));
             let turned = node.in_turns(move || {
-                let turned = slot.as_mut()?.turn().transpose()?;
+                let (read, rest) = slot.as_mut()?;
+                let turned = rest.turn(read).transpose()?;
                 Some(turned.map(|totals| (totals, slot.take())))
             });
             let turned = turned.await?.map_err(failed)?;
-            rest = turned.1.expect("what was read is given back");
+            (read, rest) = turned.1.expect("what was read is given back");
             turned.0
         }
     };
@@ -122,5 +135,6 @@ async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::RangeStreamResponse,
             range_reply_to_proto(None, RangeReply { kvs, more: false, count: 0 })
         }
     };
-    Ok(Some((pb::RangeStreamResponse { range_response: Some(range) }, rest)))
+    let read = totals.is_none().then_some(Paused::Pinned(read));
+    Ok(Some((pb::RangeStreamResponse { range_response: Some(range) }, (read, rest))))
 }

@@ -6,7 +6,7 @@
 //! (`long`). The state that is read is the same both times.
 
 use super::wire::entry_len;
-use crate::mvcc::{RangeRead, ReadError, Totals, TxnRead};
+use crate::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};
 use crate::node::NodeHandle;
 use crate::node::lanes::{Place, TURN_STEPS};
 use crate::types::reply::{KeyValue, RangeReply, TxnReply};
@@ -25,6 +25,30 @@ pub struct Measured {
     pub totals: Totals,
     /// Of the entries as fields of a `RangeResponse`.
     pub bytes: usize,
+}
+
+/// A range between two chunks of its answer.
+#[derive(Debug)]
+pub enum Paused {
+    Pinned(Box<RangeRead>),
+    Suspended(Box<SuspendedRead>),
+}
+
+impl Paused {
+    /// Releases the pages. `None` if the read could not continue without them.
+    pub fn suspend(self) -> Option<Paused> {
+        match self {
+            Paused::Pinned(read) => Some(Paused::Suspended(Box::new(read.suspend()?))),
+            suspended => Some(suspended),
+        }
+    }
+
+    pub fn resume(self, node: &NodeHandle) -> Result<Box<RangeRead>, ApiError> {
+        match self {
+            Paused::Pinned(read) => Ok(read),
+            Paused::Suspended(suspended) => suspended.resume(node.view()).map(Box::new),
+        }
+    }
 }
 
 /// What the ranges of a request have come to.

@@ -19,7 +19,7 @@ use super::view::KeyspaceView;
 use crate::btree::Finder;
 use crate::types::command::{RangeRequest, SortOrder, SortTarget};
 use crate::types::reply::{KeyValue, RangeReply};
-use crate::types::{Revision, StorageError};
+use crate::types::{ApiError, Revision, StorageError};
 use bytes::Bytes;
 
 /// What a version in the past costs: it is looked for by revision.
@@ -78,7 +78,9 @@ pub type Hand<'a> = &'a mut dyn FnMut(&mut Found<'_>) -> Result<usize, StorageEr
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     View(KeyspaceView),
-    /// One in the middle of a txn, or at a pinned root.
+    /// An earlier revision whose root is pinned.
+    Pinned(Reads),
+    /// The state in the middle of a txn, which no revision names.
     State(Reads),
 }
 
@@ -86,7 +88,7 @@ impl Source {
     fn reads(&self) -> &Reads {
         match self {
             Source::View(view) => view.reads(),
-            Source::State(reads) => reads,
+            Source::Pinned(reads) | Source::State(reads) => reads,
         }
     }
 }
@@ -99,6 +101,8 @@ pub struct RangeRead {
     values: Finder,
     request: RangeRequest,
     walk: Walk,
+    /// The revision that is read.
+    at: i64,
     is_past: bool,
     /// The newest state knows the number of keys without a look at each.
     limit: usize,
@@ -106,8 +110,32 @@ pub struct RangeRead {
     passed: usize,
     enough: usize,
     live: i64,
+    /// The last live key of the walk, after which a resumed read continues.
+    last: Option<Record>,
+    /// Live keys that were counted before the read was resumed. They are outside `request.range`.
+    live_before: i64,
     order: Option<Order>,
     stage: Stage,
+}
+
+/// The position of a range read that holds no pages. It continues at the same revision in a later view.
+#[derive(Debug)]
+pub struct SuspendedRead {
+    /// Narrowed to the keys that are left, and fixed at the revision.
+    request: RangeRequest,
+    passed: usize,
+    live: i64,
+    stage: Stage,
+}
+
+impl SuspendedRead {
+    /// Fails if the revision has been compacted in the meantime. The read cannot be rewound.
+    pub fn resume(self, view: KeyspaceView) -> Result<RangeRead, ApiError> {
+        let mut read = view.read(self.request)?;
+        (read.passed, read.live, read.live_before) = (self.passed, self.live, self.live);
+        read.stage = self.stage;
+        Ok(read)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -123,7 +151,7 @@ impl RangeRead {
     pub(super) fn new(source: Source, request: RangeRequest, at: i64) -> RangeRead {
         let is_past = at < source.reads().revision;
         let by_key = request.sort_target == SortTarget::Key;
-        let reverse = by_key && request.sort_order == SortOrder::Descend;
+        let reverse = is_reverse(&request);
         let limit = match request.limit {
             ..=0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -138,11 +166,14 @@ impl RangeRead {
             values: source.reads().by_rev.finder(),
             source,
             request,
+            at,
             is_past,
             limit,
             passed: 0,
             enough,
             live: 0,
+            last: None,
+            live_before: 0,
             order,
             stage: Stage::Walking,
         }
@@ -176,6 +207,28 @@ impl RangeRead {
         }
     }
 
+    /// The position after what has been handed out. `None` for a read that is sorted in memory or
+    /// that sees the middle of a txn.
+    pub fn suspend(&self) -> Option<SuspendedRead> {
+        if self.order.is_some() || matches!(self.source, Source::State(_)) {
+            return None;
+        }
+        let (mut request, mut stage) = (self.request.clone(), self.stage);
+        request.revision = self.at;
+        if let (Stage::Walking, Some(last)) = (stage, &self.last) {
+            let key: &[u8] = last.key();
+            if !is_reverse(&request) {
+                request.range.key = [key, &[0]].concat().into();
+            } else if key > &request.range.key[..] {
+                request.range.end = Bytes::copy_from_slice(key);
+            } else {
+                // No key is left, and an end of one zero byte would mean all of them.
+                stage = Stage::Over(Totals { more: self.passed > self.limit, count: self.live });
+            }
+        }
+        Some(SuspendedRead { request, passed: self.passed, live: self.live, stage })
+    }
+
     /// Everything at once.
     pub(super) fn whole(mut self) -> Result<RangeReply, StorageError> {
         let mut kvs = Vec::new();
@@ -189,6 +242,7 @@ impl RangeRead {
 
     /// The same entries once more, from the first. An order is not made again.
     pub fn rewind(&mut self) {
+        assert_eq!(self.live_before, 0, "a resumed read has forgotten its first keys");
         match (self.stage, &self.order) {
             (Stage::Ordered(_, totals) | Stage::Over(totals), Some(_)) => {
                 self.stage = Stage::Ordered(0, totals);
@@ -198,6 +252,7 @@ impl RangeRead {
             (_, None) => {
                 self.walk.restart();
                 (self.passed, self.live, self.stage) = (0, 0, Stage::Walking);
+                self.last = None;
             }
         }
     }
@@ -205,7 +260,7 @@ impl RangeRead {
     fn walk(&mut self, hand: Hand<'_>) -> Result<usize, StorageError> {
         let reads = self.source.reads();
         if self.request.count_only && !self.is_past {
-            let count = reads.count(&self.request.range)?;
+            let count = self.live_before + reads.count(&self.request.range)?;
             self.stage = Stage::Over(Totals { more: false, count });
             return Ok(1);
         }
@@ -225,11 +280,12 @@ impl RangeRead {
                     more_cost = more_cost.saturating_add(self.values.descents() - before);
                 }
             }
+            self.last = Some(record);
         }
         if self.walk.is_over() {
             self.end(self.live);
         } else if self.passed == self.enough && !self.is_past {
-            self.end(reads.count(&self.request.range)?);
+            self.end(self.live_before + reads.count(&self.request.range)?);
         }
         Ok(cost.saturating_add(more_cost))
     }
@@ -269,6 +325,10 @@ impl RangeRead {
         let cost = hand(&mut Found { reads, values, record: &record, keys_only })?;
         Ok(cost.saturating_add(LOOKUP_STEPS))
     }
+}
+
+fn is_reverse(request: &RangeRequest) -> bool {
+    request.sort_target == SortTarget::Key && request.sort_order == SortOrder::Descend
 }
 
 fn has_filters(request: &RangeRequest) -> bool {

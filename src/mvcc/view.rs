@@ -205,7 +205,7 @@ impl KeyspaceView {
         let at = reads.resolve(request.revision)?;
         let pinned = if at < reads.revision { self.0.pins.get(at) } else { None };
         let source = match pinned {
-            Some(by_key) => Source::State(Reads { by_key, revision: at, ..reads.clone() }),
+            Some(by_key) => Source::Pinned(Reads { by_key, revision: at, ..reads.clone() }),
             None => Source::View(self),
         };
         Ok(RangeRead::new(source, request, at))

@@ -29,7 +29,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const BURST: Duration = Duration::from_millis(100);
 /// A request that would have to wait longer is refused.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a write waits for the keyspace's earlier writes to finish. That is back-pressure, not a rate limit.
+const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
 const PARTS: usize = 4;
+pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / PARTS;
 const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / PARTS;
 
 /// Users, roles and alarms: some thousand. Every member has them in its memory as well.
@@ -45,7 +48,7 @@ pub struct Share {
     writing: Semaphore,
     /// For long reads that are under way, and for those that wait to be.
     pub(super) reading: Arc<Semaphore>,
-    pub(super) to_read: Semaphore,
+    pub(super) to_read: Arc<Semaphore>,
     refused: AtomicU64,
 }
 
@@ -56,7 +59,7 @@ impl Share {
             asking: Semaphore::new(PENDING_PROPOSALS_MAX / PARTS),
             writing: Semaphore::new(WRITING_BYTES_MAX),
             reading: Arc::new(Semaphore::new(LONG_READS_MAX / PARTS)),
-            to_read: Semaphore::new(LONG_READS_WAITING_MAX / PARTS),
+            to_read: Arc::new(Semaphore::new(WAITING_READS_MAX)),
             refused: AtomicU64::new(refused),
         }
     }
@@ -203,7 +206,7 @@ impl NodeHandle {
             Ok(permit) => permit,
             Err(_) => {
                 let (clock, permit) = (&*self.shared.io.clock, share.writing.acquire_many(bytes));
-                let permit = until(clock, self.now() + WAIT_MAX, permit).await;
+                let permit = until(clock, self.now() + WRITING_WAIT_MAX, permit).await;
                 permit.and_then(Result::ok).ok_or_else(too_many)?
             }
         };

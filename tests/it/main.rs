@@ -44,6 +44,7 @@ mod readiness;
 mod recipes;
 mod recovery;
 mod semantics;
+mod slow_readers;
 mod space;
 mod startup;
 mod store_corpus;

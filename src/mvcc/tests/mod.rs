@@ -164,7 +164,31 @@ pub(super) fn in_turns(
         }
         read.rewind();
     }
+    if read.suspend().is_some() {
+        assert_eq!(with_suspensions(read, || view.clone())?, whole, "suspended: {request:?}");
+    }
     Ok(whole)
+}
+
+/// Suspends the read before every step, and resumes it in the view that `next_view` returns.
+pub(super) fn with_suspensions(
+    mut read: RangeRead,
+    mut next_view: impl FnMut() -> KeyspaceView,
+) -> Result<RangeReply, ReadError> {
+    let (mut kvs, mut steps) = (Vec::new(), 1);
+    loop {
+        read = read.suspend().expect("in key order").resume(next_view())?;
+        let before = kvs.len();
+        let totals = read.turn(&mut { steps }, &mut |found| {
+            kvs.push(found.key_value()?);
+            Ok(usize::MAX)
+        })?;
+        if let Some(Totals { more, count }) = totals {
+            return Ok(RangeReply { kvs, more, count });
+        }
+        // A resumed read passes deleted keys again.
+        steps = if kvs.len() > before { 1 } else { steps * 2 };
+    }
 }
 
 pub(super) fn put_request(key: &str, value: &str) -> PutRequest {

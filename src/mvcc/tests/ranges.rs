@@ -150,3 +150,23 @@ fn a_long_history_is_searched_quickly() {
     }
     assert!(hops <= 24, "{hops} hops");
 }
+
+#[test]
+fn a_suspended_read_continues_at_its_revision_until_that_is_compacted() {
+    for (sort_order, limit) in [(SortOrder::None, 0), (SortOrder::Descend, 0), (SortOrder::None, 2)]
+    {
+        let mut kit = three();
+        kit.put("\0", "first");
+        let request = RangeRequest { sort_order, limit, ..all() };
+        let expected = kit.range(request.clone());
+        let read = kit.keyspace.view().read(request).unwrap();
+        let suspended = read.suspend().unwrap();
+        let found = with_suspensions(read, || {
+            ["a", "aa", "c", "d"].iter().for_each(|key| _ = kit.put(key, "newer"));
+            kit.keyspace.view()
+        });
+        assert_eq!(found.unwrap(), expected);
+        kit.compact(7).unwrap();
+        assert_eq!(suspended.resume(kit.keyspace.view()).unwrap_err(), ApiError::Compacted);
+    }
+}

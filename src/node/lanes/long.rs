@@ -12,14 +12,15 @@
 //! not hold up a shorter one. A keyspace with many jobs gets no more turns than one with a single job.
 //!
 //! Bounds: `LONG_READS_MAX` answers are under way at once and `LONG_READS_WAITING_MAX` wait for a
-//! place, for `PLACE_WAIT` at most; beyond that it is "too many requests". What an answer pins is let
-//! go of when its client takes nothing or is not done for too long (`Patience`). Orders made in
-//! memory share `ORDER_BYTES_MAX`.
+//! place, for `PLACE_WAIT` at most; beyond that it is "too many requests". When a client stalls or
+//! takes too long (`Patience`), its answer releases its place and its pages: it is suspended if it can
+//! continue in a later view, and abandoned otherwise. Orders made in memory share `ORDER_BYTES_MAX`.
 //!
 //! It knows nothing of what is read, or how answers are written.
 
 use crate::io::{Disk, Mono, biased_select, until, yield_now};
 use crate::node::handle::NodeHandle;
+use crate::node::share::WAITING_READS_MAX;
 use crate::node::shared::{Shared, lock};
 use crate::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
 use crate::types::{ApiError, GroupId};
@@ -50,7 +51,7 @@ pub struct Patience {
 
 impl Patience {
     pub const ANSWER: Patience = Patience {
-        idle: Duration::from_secs(10),
+        idle: Duration::from_secs(60),
         idle_while_wanted: Duration::from_secs(2),
         whole: Duration::from_secs(10 * 60),
     };
@@ -288,8 +289,20 @@ impl NodeHandle {
 
     /// Keeps something for a client that takes its answer piece by piece.
     pub fn lend<T: Send + 'static>(&self, what: T, patience: Patience) -> Lent<T> {
+        self.lend_suspendable(what, patience, |_| None)
+    }
+
+    /// Like `lend`. When the patience ends, `suspend` makes a form that pins nothing, and that is kept without a limit.
+    pub fn lend_suspendable<T: Send + 'static>(
+        &self,
+        what: T,
+        patience: Patience,
+        suspend: fn(T) -> Option<T>,
+    ) -> Lent<T> {
         let now = self.now();
-        let kept = Kept { what: Some(what), patience, began: now, touched: now };
+        let queue = self.share().map(|share| share.to_read.clone());
+        let kept =
+            Kept { what: Some(what), patience, suspend, queue, began: Some(now), touched: now };
         let lent = Arc::new(Mutex::new(kept));
         let weak: Weak<Mutex<Kept<T>>> = Arc::downgrade(&lent);
         lock(&self.shared.lanes.lent).push(weak);
@@ -323,7 +336,11 @@ pub struct Lent<T>(Arc<Mutex<Kept<T>>>);
 struct Kept<T> {
     what: Option<T>,
     patience: Patience,
-    began: Mono,
+    suspend: fn(T) -> Option<T>,
+    /// Of a named keyspace: a permit is taken by each read that waits for one of the keyspace's places.
+    queue: Option<Arc<Semaphore>>,
+    /// Since when `what` pins its state; `None` while it is suspended.
+    began: Option<Mono>,
     touched: Mono,
 }
 
@@ -336,24 +353,27 @@ impl<T> Lent<T> {
     pub fn put(&self, what: T, now: Mono) {
         let mut kept = lock(&self.0);
         (kept.what, kept.touched) = (Some(what), now);
+        kept.began.get_or_insert(now);
     }
 }
 
 trait LetGo: Send + Sync {
-    /// True when something was there, for too long.
+    /// True if an answer was abandoned.
     fn let_go(&self, now: Mono, is_wanted: bool) -> bool;
 }
 
 impl<T: Send> LetGo for Mutex<Kept<T>> {
     fn let_go(&self, now: Mono, is_wanted: bool) -> bool {
-        let what = {
-            let mut kept = lock(self);
-            let Patience { idle, idle_while_wanted, whole } = kept.patience;
-            let idle = if is_wanted { idle_while_wanted } else { idle };
-            let is_over = now.since(kept.touched) > idle || now.since(kept.began) > whole;
-            if is_over { kept.what.take() } else { None }
-        };
-        what.is_some()
+        let mut kept = lock(self);
+        let Some(began) = kept.began else { return false };
+        let Patience { idle, idle_while_wanted, whole } = kept.patience;
+        let has_queue =
+            kept.queue.as_ref().is_some_and(|it| it.available_permits() < WAITING_READS_MAX);
+        let idle = if is_wanted || has_queue { idle_while_wanted } else { idle };
+        let is_over = now.since(kept.touched) > idle || now.since(began) > whole;
+        let Some(what) = kept.what.take_if(|_| is_over) else { return false };
+        (kept.what, kept.began) = ((kept.suspend)(what), None);
+        kept.what.is_none()
     }
 }
 

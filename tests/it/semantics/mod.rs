@@ -30,6 +30,7 @@ use tonic::transport::Channel;
 /// One member of its own, and a connection to it.
 pub struct Server {
     _cluster: Cluster,
+    pub address: String,
     pub channel: Channel,
     /// In a further keyspace nobody changes who the members are.
     pub is_default: bool,
@@ -40,7 +41,8 @@ pub struct Server {
 pub fn with_server<F: Future<Output = ()>>(name: &str, flags: &[&str], test: impl Fn(Server) -> F) {
     let run = |(cluster, address): (Cluster, String), is_default| {
         runtime().block_on(async {
-            let server = Server { _cluster: cluster, channel: channel(&address), is_default };
+            let server =
+                Server { _cluster: cluster, channel: channel(&address), address, is_default };
             let limit = Duration::from_secs(60);
             tokio::time::timeout(limit, test(server)).await.expect("the test hangs");
         });

@@ -1,0 +1,56 @@
+//! A client that stalls in the middle of a long range gets the rest later, as of the same revision.
+
+use crate::semantics::{Server, put, range, with_server};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::types::limits::LONG_READS_MAX;
+use tonic::Streaming;
+use tonic::transport::Endpoint;
+
+const KEYS: usize = 400;
+
+/// A stream that has reached the server's long reads, with a window too small for the rest.
+async fn stalled_stream(server: &Server) -> (Streaming<pb::RangeStreamResponse>, usize) {
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).expect("a URL");
+    let channel = endpoint.initial_stream_window_size(16 << 10).connect_lazy();
+    let stream = KvClient::new(channel).range_stream(range("k", "l")).await.expect("a stream");
+    let mut stream = stream.into_inner();
+    let mut keys = 0;
+    while keys < 100 {
+        let chunk = stream.message().await.expect("a chunk").expect("not the end");
+        keys += chunk.range_response.expect("a range").kvs.len();
+    }
+    (stream, keys)
+}
+
+#[test]
+fn stalled_range_streams_make_room_for_others_and_continue() {
+    with_server("slow-readers", &["--max-request-bytes=131072"], |server| async move {
+        let value = "v".repeat(8 << 10);
+        for n in 0..KEYS {
+            server.put(put(&format!("k{n:03}"), &value)).await.expect("a put");
+        }
+        let mut streams = Vec::new();
+        // The last ones get their places only when the server takes them from stalled ones.
+        let places = if server.is_default { LONG_READS_MAX } else { LONG_READS_MAX / 4 };
+        for _ in 0..places + 2 {
+            streams.push(stalled_stream(&server).await);
+        }
+        server.set(&format!("k{}", KEYS - 1), "newer").await;
+        server.set("kz", "newer").await;
+        streams.truncate(2);
+        for (mut stream, mut keys) in streams {
+            let mut count = 0;
+            while let Some(chunk) = stream.message().await.expect("a chunk") {
+                let chunk = chunk.range_response.expect("a range");
+                for kv in &chunk.kvs {
+                    assert_eq!(kv.key, format!("k{keys:03}").as_bytes());
+                    assert_eq!(kv.value, value.as_bytes());
+                    keys += 1;
+                }
+                count = chunk.count;
+            }
+            assert_eq!((keys, count), (KEYS, KEYS as i64));
+        }
+    });
+}
