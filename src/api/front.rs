@@ -702,9 +702,6 @@ pub struct CountedBody {
 const UNPACED_BYTES: usize = 64;
 /// Frames that are counted until they have left: smaller ones cost less than counting them.
 const LARGE_BYTES: usize = 16 << 10;
-/// Bytes of answers that the clients of one thread may leave untaken; beyond it a large answer is
-/// refused.
-const UNSENT_BYTES_MAX: u64 = 128 << 20;
 
 /// A part of an answer that has not left yet.
 struct Unsent {
@@ -768,9 +765,10 @@ impl CountedBody {
         let Some(call) = self.call.as_ref().filter(|_| len >= LARGE_BYTES) else { return frame };
         let counters = call.front.0.setup.counters.clone();
         let before = counters.bytes_unsent.fetch_add(len as u64, Ordering::Relaxed);
+        let bytes_max = counters.buffer_bytes_max();
         let is_whole = is_first && RPCS[call.rpc].kind == rpcs::Kind::Unary;
         let frame = frame.map_data(|bytes| Bytes::from_owner(Unsent { bytes, counters }));
-        if is_whole && before + len as u64 > UNSENT_BYTES_MAX {
+        if is_whole && before + len as u64 > bytes_max {
             return self.end_with(&Status::from(ApiError::TooManyRequests));
         }
         frame

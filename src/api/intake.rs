@@ -16,8 +16,7 @@ use tonic::codegen::{Body, StdError};
 /// Requests of one thread, streams included, and what a connection may have in any case.
 const REQUESTS_MAX: u64 = 16_384;
 const REQUESTS_SHARE: u64 = 128;
-/// Bytes of unfinished messages, likewise. The share takes the largest request there may usually be.
-const BYTES_MAX: u64 = 128 << 20;
+/// Bytes of unfinished messages that a connection may have in any case: the largest usual request fits.
 const BYTES_SHARE: u64 = 4 << 20;
 
 /// What one connection has in the air.
@@ -89,7 +88,7 @@ impl<B> Intake<B> {
 
     fn is_too_much(&self) -> bool {
         self.counted > 0
-            && self.counters.bytes_unfinished.load(Relaxed) > BYTES_MAX
+            && self.counters.bytes_unfinished.load(Relaxed) > self.counters.buffer_bytes_max()
             && self.load.bytes.load(Relaxed) > BYTES_SHARE
     }
 }
@@ -181,7 +180,8 @@ mod tests {
 
         let mut large = Intake::new((), true, &greedy, counters);
         let mut small = Intake::new((), true, &modest, counters);
-        large.count(BYTES_MAX);
+        counters.limit_buffers(8 << 20);
+        large.count(8 << 20);
         small.count(BYTES_SHARE);
         assert!(large.is_too_much() && !small.is_too_much());
         drop(large);

@@ -226,6 +226,8 @@ pub struct Counters {
     /// Requests under way, and what has come of messages that are not whole yet.
     pub requests_open: AtomicU64,
     pub bytes_unfinished: AtomicU64,
+    /// Replaces the default limit on `bytes_unsent` and on `bytes_unfinished`.
+    buffer_bytes_max: OnceLock<u64>,
     /// Requests by the version that clients say they speak: unary ones, then streams.
     versions: Mutex<[BTreeMap<String, u64>; 2]>,
     /// Set where RPCs are timed (`--metrics=extensive`).
@@ -250,6 +252,15 @@ impl Counters {
             Arc::new(Counters { rpcs, checks: checks.clone(), ..Counters::default() })
         };
         (0..threads).map(|_| shard()).collect()
+    }
+
+    /// Sets this thread's limit on unsent answers and on unfinished requests. Only the first call counts.
+    pub fn limit_buffers(&self, bytes: usize) {
+        self.buffer_bytes_max.get_or_init(|| bytes as u64);
+    }
+    pub(super) fn buffer_bytes_max(&self) -> u64 {
+        let default = crate::types::limits::CLIENT_BUFFER_BYTES_MAX as u64;
+        self.buffer_bytes_max.get().copied().unwrap_or(default)
     }
 
     /// From now on RPCs are timed.

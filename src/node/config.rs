@@ -34,8 +34,12 @@ pub struct CoreConfig {
     pub bounds: raft::Bounds,
     pub trim: TrimPolicy,
     pub rests: Rests,
-    /// At twice this many bytes beyond the store, writes are refused.
+    /// At twice this many bytes beyond the store, writes wait for a checkpoint.
     pub tail_bytes: u64,
+    /// Limit on the writes that wait for a leader or a checkpoint; it applies separately to forwarded ones.
+    pub waiting_bytes_max: usize,
+    /// Limit on the events that wait in all watch streams of one keyspace.
+    pub watch_bytes_max: usize,
     pub request_bytes_max: usize,
     /// 0 is unlimited.
     pub quota_bytes: u64,
@@ -84,6 +88,8 @@ impl CoreConfig {
             },
             rests: Rests::default(),
             tail_bytes: limits::WAL_TAIL_BYTES,
+            waiting_bytes_max: limits::WAITING_WRITES_BYTES_MAX,
+            watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX,
             request_bytes_max: limits::REQUEST_BYTES_DEFAULT,
             quota_bytes: limits::QUOTA_BYTES_DEFAULT,
             disk_reserve_bytes: limits::DISK_RESERVE_BYTES,

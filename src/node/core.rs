@@ -9,6 +9,7 @@
 //! cancelled.
 
 use super::action::{Action, Answer, NotAdmitted, StopReason, Token};
+use super::backpressure::Backpressure;
 use super::changes::{Removal, WaitingConf};
 use super::compactor::{Compactor, Retention};
 use super::config::CoreConfig;
@@ -95,6 +96,7 @@ pub struct Core {
     pub(super) deadlines: VecDeque<(u64, u64)>,
     /// Bytes of proposals that wait here for a leader.
     pub(super) parked_bytes: usize,
+    pub(super) backpressure: Backpressure,
     /// What the proposals that are not answered yet are taken to add to the store.
     pub(super) promised_bytes: u64,
     /// The client that waits for the end of a defragmentation.
@@ -200,6 +202,7 @@ impl Core {
             asking: BTreeSet::new(),
             deadlines: VecDeque::new(),
             parked_bytes: 0,
+            backpressure: Backpressure::default(),
             promised_bytes: 0,
             defragmenting: None,
             next_seq: INSIDE_SEQ,
@@ -281,6 +284,7 @@ impl Core {
             Action::Space { pressure } => {
                 self.pressure = pressure;
                 self.review_disk();
+                self.release_throttled();
             }
             Action::StoreSpace(space) => self.disk.store = space,
             Action::WalMeasured { space, is_blocked } => self.wal_measured(space, is_blocked),
@@ -490,6 +494,7 @@ impl Core {
         self.tell_forgotten();
         self.tick_leaders();
         self.publish();
+        self.release_throttled();
         self.tick_upgrade();
         self.tick_removal();
         if let Some((stop, _)) = self.forgot.filter(|(_, at)| now >= *at) {
@@ -562,18 +567,19 @@ impl Core {
         match message {
             NodeMessage::Pulse(pulse) => self.pulse(from, pulse),
             NodeMessage::Raft(messages) => {
-                let full = self.is_behind();
                 for mut message in messages {
-                    // Its member gives up on it by its own clock.
-                    let is_lost = full && matches!(message.body, MessageBody::Propose { .. });
                     if message.from != from {
                         self.counters.frames_refused += 1;
-                    } else if !is_lost
-                        && self.is_of_this_life(&message)
+                    } else if self.is_of_this_life(&message)
                         && self.admits_forwarded(&mut message)
                         && self.disk_admits(&mut message)
                     {
                         match message.body {
+                            MessageBody::Propose { data } if self.is_behind() => {
+                                for data in data {
+                                    self.throttle_forwarded(message.group, data);
+                                }
+                            }
                             MessageBody::Propose { data }
                                 if self.keeps_proposals(message.group) =>
                             {
@@ -770,6 +776,7 @@ impl Core {
         let AppliedBatch { group, index, .. } = batch;
         let now = self.now_ms;
         self.pressure = batch.pressure;
+        self.release_throttled();
         // It may have been destroyed since the job ran.
         let Some(entry) = self.groups.get_mut(&group) else { return };
         entry.applied = entry.applied.max(index);

@@ -19,6 +19,7 @@
 
 pub mod action;
 mod agreement;
+mod backpressure;
 mod bell;
 pub mod boot;
 pub mod bootstrap;

@@ -102,7 +102,7 @@ impl Core {
     }
 
     pub(super) fn propose_root(&mut self, token: Token, command: RootCommand) {
-        match self.check_open_for_writes(GroupId::ROOT) {
+        match self.check_open(GroupId::ROOT) {
             Err(error) => self.reply(token, Err(error)),
             Ok(()) => self.take_proposal(GroupId::ROOT, token, None, command.into(), (0, None)),
         }
@@ -134,7 +134,7 @@ impl Core {
         if let Some(error) = refused {
             return self.reply(token, Err(error));
         }
-        if self.parked_bytes + data.len() > limits::UNCOMMITTED_BYTES_MAX {
+        if self.parked_bytes + data.len() > self.config.waiting_bytes_max {
             return self.reply(token, Err(ApiError::TooManyRequests));
         }
         let is_refused = adds_metadata && self.is_disk_exhausted() || self.is_left_behind(group);
@@ -176,7 +176,7 @@ impl Core {
     fn prepare_proposal(&mut self, group: GroupId, command: &mut Command) -> Result<(), ApiError> {
         let loads = matches!(command, Command::Load(_)) && self.groups.contains_key(&group);
         // No client of the keyspace has asked for that, but one of the default keyspace.
-        self.check_open_for_writes(if loads { GroupId::ROOT } else { group })?;
+        self.check_open(if loads { GroupId::ROOT } else { group })?;
         if let Command::LeaseGrant { id, ttl_seconds } = command {
             *ttl_seconds = (*ttl_seconds).max(self.config.ttl_seconds_min());
             while id.is_none() {
@@ -235,16 +235,6 @@ impl Core {
     pub(super) fn check_served(&self, group: GroupId) -> Result<(), ApiError> {
         self.check_known(group)?;
         self.root.catalogue.phase(group).check_served()
-    }
-
-    fn check_open_for_writes(&self, group: GroupId) -> Result<(), ApiError> {
-        self.check_open(group)?;
-        if self.is_behind() { Err(ApiError::TooManyRequests) } else { Ok(()) }
-    }
-
-    /// Whether the store is so far behind the log that writes must wait for a checkpoint.
-    pub(super) fn is_behind(&self) -> bool {
-        self.pressure.unsaved_bytes >= self.config.tail_bytes.saturating_mul(2)
     }
 
     /// A proposal of the core itself: nobody is answered.
@@ -320,6 +310,11 @@ impl Core {
             }
             RequestKind::Proposal | RequestKind::Renewed { .. } => !self.is_bound(),
         };
+        let is_client_write =
+            request.token.is_some() && matches!(request.kind, RequestKind::Proposal);
+        if is_client_write && self.is_behind() {
+            return self.throttle(group, seq);
+        }
         // A leader whose stream is known to be down would never get it, and what has been forwarded
         // is never sent again: the client would wait in vain until its deadline.
         let away = self.leader_is_away(group);
@@ -354,19 +349,25 @@ impl Core {
             && quorum::holds(&self.groups[&GroupId::ROOT].conf, |id| bound(id).is_some())
     }
 
-    /// Raft never took these. Ours wait for a better moment; others' are theirs to time out.
+    /// Raft never took these. Ours wait for a better moment. Those of other members wait too if
+    /// the cause is load, and otherwise time out at their member.
     pub(super) fn proposals_dropped(&mut self, group: GroupId, data: Vec<Bytes>, reason: Dropped) {
+        let is_load = reason == Dropped::TooMany;
         for bytes in data {
             let Ok(id) = decode_request_id(&bytes) else { continue };
             if id.origin != self.config.origin {
-                continue;
-            }
-            if reason == Dropped::TooMany {
+                if is_load {
+                    self.throttle_forwarded(group, bytes);
+                }
+            } else if is_load && self.parked_bytes + bytes.len() > self.config.waiting_bytes_max {
                 self.finish(id.seq, Err(ApiError::TooManyRequests));
             } else if let Some(request) = self.requests.get_mut(&id.seq) {
                 self.parked_bytes += bytes.len();
                 request.parked = Some(bytes);
-                self.group_mut(group).parked.push_back(id.seq);
+                match is_load {
+                    true => self.throttle(group, id.seq),
+                    false => self.group_mut(group).parked.push_back(id.seq),
+                }
             }
         }
     }
@@ -477,6 +478,12 @@ impl Core {
                     ApiError::NoLeader
                 }
                 RequestKind::Compacting => continue,
+                RequestKind::Proposal
+                    if request.parked.is_some()
+                        && self.backpressure.is_throttling(request.group) =>
+                {
+                    ApiError::TooManyRequests
+                }
                 _ => self.timeout_kind(request.group, request.start_ms),
             };
             if self.publishing == Some(seq) {

@@ -138,6 +138,7 @@ pub struct Shared {
     pub(super) readiness: Readiness,
     /// How often watchers that asked for it are told of progress.
     pub progress_interval_ms: u64,
+    pub(super) watch_bytes_max: usize,
     /// See `CheckpointPolicy::fold_ms`.
     pub fold_ms: u64,
     pub root: Mutex<Arc<RootState>>,
@@ -191,6 +192,7 @@ impl Shared {
             readiness: Readiness::default(),
             fold_ms: CheckpointPolicy::default().fold_ms,
             progress_interval_ms,
+            watch_bytes_max: crate::types::limits::WATCH_BUFFERS_BYTES_MAX,
             root: Mutex::new(root),
             pressure: Mutex::new(pressure),
             lanes: Lanes::default(),

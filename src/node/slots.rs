@@ -284,7 +284,10 @@ impl Shared {
             is_whole: AtomicBool::new(group == GroupId::ROOT),
             tokens: Mutex::new(Tokens::new(self.limits.token_ttl_ms)),
             computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
-            watches: Mutex::new(WatchRoom::new(view.revision(), self.progress_interval_ms)),
+            watches: Mutex::new(
+                WatchRoom::new(view.revision(), self.progress_interval_ms)
+                    .with_total_bytes_max(self.watch_bytes_max),
+            ),
             auth_enabled: AtomicBool::new(view.auth().is_enabled()),
             view: Mutex::new(view),
             applied: AtomicU64::new(applied.0),

@@ -105,6 +105,7 @@ async fn opening(
         config.expected,
     );
     (shared.observer, shared.fold_ms) = (config.observer, fold_ms);
+    shared.watch_bytes_max = member.core.config().watch_bytes_max;
     for group in applier.groups() {
         let view = applier.view(group).expect("the applier named the group");
         // What the store already holds: there may be nothing to apply for a long time.

@@ -42,6 +42,11 @@ impl WatchRoom {
             exempt: BTreeSet::new(),
         }
     }
+    /// Limits the buffers of all streams together.
+    pub(super) fn with_total_bytes_max(mut self, bytes: usize) -> WatchRoom {
+        self.hub.set_total_bytes_max(bytes);
+        self
+    }
     /// Smaller bounds, for simulations: a stream's buffer, and the records of one pass.
     pub fn set_bounds(&mut self, buffer_bytes_max: usize, catch_up_records: usize) {
         self.hub.set_buffer_bytes_max(buffer_bytes_max);

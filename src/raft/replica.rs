@@ -565,11 +565,13 @@ impl Replica {
             State::Leader(leader) => {
                 let mut mine = Effects::new();
                 leader.propose(&mut self.common, data, &mut mine);
-                // What is refused was not proposed here: there is nobody to tell.
+                // Nobody here waits for what is refused, but the host can retry it when the load has passed.
                 let mut refused = false;
                 for effect in mine.drain() {
                     match effect {
-                        Effect::ProposalsDropped { .. } => refused = true,
+                        Effect::ProposalsDropped { reason, .. } if reason != Dropped::TooMany => {
+                            refused = true;
+                        }
                         effect => fx.push(effect),
                     }
                 }

@@ -13,8 +13,12 @@ pub const INFLIGHT_APPENDS_MAX: usize = 256;
 pub const INFLIGHT_BYTES_MAX: usize = 16 << 20;
 /// Entry bytes one group keeps in memory; older ones are read back from the WAL.
 pub const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
-/// Bytes of proposals appended by a leader but not committed; beyond it proposals are refused.
+/// Bytes of proposals appended by a leader but not committed; beyond it proposals wait.
 pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
+/// Bytes of writes that wait for a leader, a commit or a checkpoint; beyond it: "too many requests".
+pub const WAITING_WRITES_BYTES_MAX: usize = 256 << 20;
+/// Bytes of unfinished requests of one client thread, and separately of its unsent answers.
+pub const CLIENT_BUFFER_BYTES_MAX: usize = 128 << 20;
 /// Proposals waiting between the API and the core; beyond it: "too many requests" (etcd: 5,000
 /// committed but unapplied; ours counts everything not yet answered).
 pub const PENDING_PROPOSALS_MAX: usize = 16_384;

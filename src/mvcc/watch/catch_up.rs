@@ -4,7 +4,6 @@ use super::hub::{EventRefs, Hub, Picked, StreamId, WatchOut, refs_bytes, refs_fo
 use super::index::WatcherKey;
 use crate::mvcc::apply::ReadError;
 use crate::mvcc::view::KeyspaceView;
-use crate::types::limits::WATCH_BUFFERS_BYTES_MAX;
 use crate::types::{ApiError, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,7 +121,7 @@ impl Hub {
     fn has_room(&self, key: WatcherKey) -> bool {
         let stream = &self.streams[&self.watchers[&key].stream];
         let is_half_empty = stream.bytes < self.buffer_bytes_max / 2
-            && self.buffered_bytes < WATCH_BUFFERS_BYTES_MAX / 2;
+            && self.buffered_bytes < self.total_bytes_max / 2;
         is_half_empty || stream.queue.is_empty()
     }
 

@@ -218,6 +218,8 @@ pub struct Hub {
     pub(super) now_ms: u64,
     pub(super) progress_interval_ms: u64,
     pub(super) buffer_bytes_max: usize,
+    /// Limit on the buffers of all streams together.
+    pub(super) total_bytes_max: usize,
     pub(super) streams: BTreeMap<StreamId, Stream>,
     pub(super) watchers: Map<WatcherKey, Watcher>,
     pub(super) next_watcher: WatcherKey,
@@ -254,6 +256,7 @@ impl Hub {
             now_ms: 0,
             progress_interval_ms: progress_interval_ms.max(1),
             buffer_bytes_max: WATCHER_BUFFER_BYTES_MAX,
+            total_bytes_max: WATCH_BUFFERS_BYTES_MAX,
             streams: BTreeMap::new(),
             watchers: Map::default(),
             next_watcher: 0,
@@ -304,6 +307,11 @@ impl Hub {
     /// A smaller buffer per stream, for tests and simulations.
     pub fn set_buffer_bytes_max(&mut self, bytes: usize) {
         self.buffer_bytes_max = bytes;
+    }
+
+    /// Limits the buffers of all streams together.
+    pub fn set_total_bytes_max(&mut self, bytes: usize) {
+        self.total_bytes_max = bytes;
     }
 
     /// The newest published revision.
@@ -523,8 +531,8 @@ impl Hub {
             let bytes = refs_bytes(&refs, watcher.request.prev_kv);
             let stream = &self.streams[&watcher.stream];
             let after = stream.bytes + bytes + MESSAGE_BYTES;
-            let is_full = after > self.buffer_bytes_max
-                || self.buffered_bytes + bytes > WATCH_BUFFERS_BYTES_MAX;
+            let is_full =
+                after > self.buffer_bytes_max || self.buffered_bytes + bytes > self.total_bytes_max;
             let lacks_values = watcher.request.prev_kv && !has_prev_kv;
             if lacks_values || (!stream.queue.is_empty() && is_full) {
                 self.fall_behind(key, revision);

@@ -1,5 +1,6 @@
 //! Whole members over disks in memory, driven by a small loop: no faults but those a test makes.
 
+mod backpressure;
 mod boots;
 pub(crate) mod cluster;
 mod file_age;
