@@ -7,6 +7,7 @@ use super::duration::nanos_or_zero;
 use super::flags::{Typed, truth};
 use super::go_text::escape_controls;
 use super::logging::{self, Format, LogOptions, Output};
+use super::memory::Memory;
 use super::rotate::Rotation;
 use super::security;
 use quorate::api::naming;
@@ -278,7 +279,10 @@ impl Config {
             finalize_upgrade_after_ms: flags.time_of_at_least("finalize-upgrade-after", "1s"),
             strict_reconfig: flags.switch("strict-reconfig-check"),
             quota_bytes,
-            cache_bytes: flags.number("cache-bytes", 1 << 20),
+            cache_bytes: match flags.typed.given("cache-bytes") {
+                Some(_) => flags.number("cache-bytes", 1 << 20),
+                None => Memory::of_this_process().cache_bytes(),
+            },
             auto_compaction: auto_compaction(flags),
             defrag_threshold_bytes: flags
                 .number("bootstrap-defrag-threshold-megabytes", 0u64)
@@ -344,7 +348,10 @@ impl Config {
                 }
             },
             client_threads: match flags.number("client-threads", 0) {
-                0 => std::thread::available_parallelism().map_or(1, |n| n.get()),
+                0 => {
+                    let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
+                    Memory::of_this_process().client_threads(cores)
+                }
                 n => n,
             },
             log: log_options(flags),
@@ -623,7 +630,10 @@ pub(super) mod tests {
         assert_eq!((c.heartbeat_ms, c.election_ms, c.snapshot_count), (100, 1000, 10_000));
         assert_eq!((c.request_bytes_max, c.txn_ops_max), (1_572_864, 128));
         assert_eq!((c.learners_max, c.strict_reconfig), (1, true));
-        assert_eq!((c.quota_bytes, c.cache_bytes), (Some(2 << 30), 256 << 20));
+        assert_eq!(
+            (c.quota_bytes, c.cache_bytes),
+            (Some(2 << 30), Memory::of_this_process().cache_bytes())
+        );
         assert_eq!(c.cluster_token, "etcd-cluster");
         assert_eq!(c.cluster_state, ClusterState::New);
         c.check_bootstrap(&Names::default()).expect("a member of its own cluster");

@@ -30,6 +30,7 @@ mod go_number;
 mod go_text;
 pub mod logging;
 mod manual;
+mod memory;
 mod print;
 mod progress;
 #[cfg(feature = "inside")]

@@ -5,6 +5,7 @@
 
 use super::config::Config;
 use super::doors::{ClientPorts, Doors};
+use super::memory::Memory;
 use super::progress::Progress;
 use super::{discovery, story, systemd};
 use quorate::api::front::{Front, Setup};
@@ -160,6 +161,8 @@ async fn serve_clients(
         }
     }
     let shards = Counters::shards(config.client_threads);
+    let buffer_bytes = Memory::of_this_process().client_buffer_bytes(config.client_threads);
+    shards.iter().for_each(|shard| shard.limit_buffers(buffer_bytes));
     if config.metrics_extensive {
         shards.iter().for_each(|shard| shard.time());
     }
@@ -324,6 +327,11 @@ pub fn startup_options(config: &Config) -> Options {
     };
     core.pre_vote = config.pre_vote;
     core.request_bytes_max = config.request_bytes_max;
+    let memory = Memory::of_this_process();
+    // One request of the largest size must be able to wait.
+    core.waiting_bytes_max =
+        memory.waiting_write_bytes().max(config.request_bytes_max.saturating_mul(2));
+    core.watch_bytes_max = memory.watch_bytes();
     core.lost_ms = config.lost_ms;
     core.upgrade.hold = config.hold_cluster_version;
     core.upgrade.finalize_after_ms = config.finalize_upgrade_after_ms;

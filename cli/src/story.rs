@@ -2,6 +2,7 @@
 //! and field names are etcd's.
 
 use super::config::{ClusterState, Config, joined};
+use super::memory::Memory;
 use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ pub fn starting(config: &Config, initialized: bool) {
         "quota-backend-bytes" = config.quota_bytes.unwrap_or(0),
         "max-request-bytes" = config.request_bytes_max,
         "max-txn-ops" = config.txn_ops_max,
+        "cgroup-memory-limit" = Memory::of_this_process().limit_bytes.unwrap_or(0),
         "cache-bytes" = config.cache_bytes,
         "client-threads" = config.client_threads,
         "starting an etcd server"
