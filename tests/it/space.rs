@@ -159,11 +159,15 @@ struct SmallDisk(PathBuf);
 impl SmallDisk {
     /// The test needs `#[requires(mount)]`.
     fn new(dir: &Path, megabytes: u32) -> SmallDisk {
+        SmallDisk::mount(dir, &["-t", "tmpfs", "-o", &format!("size={megabytes}m")])
+    }
+
+    fn mount(dir: &Path, options: &[&str]) -> SmallDisk {
         let at = dir.join("disk");
         std::fs::create_dir_all(&at).expect("a mount point");
-        let size = format!("size={megabytes}m");
         let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "quorate-test"])
+            .args(options)
+            .arg("quorate-test")
             .arg(&at)
             .output()
             .expect("mount starts");
@@ -175,6 +179,24 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).output();
+    }
+}
+
+/// ramfs reports a size of zero and no free blocks.
+#[requires(mount)]
+#[tokio::test]
+async fn a_file_system_without_a_size_is_not_full() {
+    let mut cluster = Cluster::prepare("ramfs", 1, &[]);
+    let disk = SmallDisk::mount(cluster.dir.path(), &["-t", "ramfs"]);
+    let member = &mut cluster.members[0];
+    member.set_flag("--data-dir", &disk.0.join("data").display().to_string());
+    for _ in 0..2 {
+        member.start();
+        member.serves();
+        let client = Client::new(&member.client());
+        client.put("k", &"v".repeat(1_000_000)).await.expect("the put is accepted");
+        assert_eq!(client.status().await.expect("a status").errors, [""; 0]);
+        member.kill();
     }
 }
 
