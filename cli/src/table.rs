@@ -166,7 +166,7 @@ const MEMBER: &[Flag] = &[
          InitialCorruptCheck change behavior; CompactHashCheck and LeaseCheckpointPersist are \
          always on; the others have no effect"),
     flag("client-threads", "N", "0",
-        "Number of threads that serve client requests; 0 starts one per CPU core"),
+        "Number of threads that serve client requests; 0 starts one per CPU core, and at most one per 64 MiB of a cgroup memory limit"),
 ];
 
 #[rustfmt::skip]
@@ -367,7 +367,7 @@ const STORAGE: &[Flag] = &[
         "Number of applied Raft entries kept so that a slow follower can catch up without a \
          snapshot").was_experimental(),
     flag("cache-bytes", "BYTES", "268435456",
-        "Size of the store's page cache, in bytes; at least 1048576"),
+        "Size of the store's page cache, in bytes; at least 1048576. The default is at most a quarter of a cgroup memory limit"),
     switch("memory-mlock", false,
         "Lock the process's memory in RAM, so that it is never swapped out").was_experimental(),
     flag("corrupt-check-time", "DURATION", "0s",
