@@ -195,7 +195,10 @@ impl Config {
                 // etcd reads the flag only for a member without data.
                 let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
                 match dirs.any(|dir| dir.join("member/snap/db").exists()) {
-                    true => flags.warnings.push(format!("{error} (ignored: the member has data)")),
+                    true => flags.warnings.push(format!(
+                        "{error} (ignored: the member has data, so --initial-cluster is not \
+                         used)"
+                    )),
                     false => flags.wrong(error.0),
                 }
                 Vec::new()
@@ -220,8 +223,8 @@ impl Config {
         let request_bytes_max = flags.number("max-request-bytes", 1).min(REQUEST_BYTES_MAX);
         if request_bytes_max > REQUEST_BYTES_RECOMMENDED_MAX {
             flags.warnings.push(format!(
-                "--max-request-bytes={request_bytes_max} exceeds the recommended \
-                 {REQUEST_BYTES_RECOMMENDED_MAX}"
+                "--max-request-bytes={request_bytes_max} exceeds the recommended maximum of \
+                 {REQUEST_BYTES_RECOMMENDED_MAX} bytes"
             ));
         }
         let quota_bytes = match flags.number("quota-backend-bytes", i64::MIN) {
@@ -230,7 +233,8 @@ impl Config {
         };
         if quota_bytes.is_some_and(|bytes| bytes > QUOTA_BYTES_RECOMMENDED_MAX) {
             flags.warnings.push(format!(
-                "--quota-backend-bytes exceeds the recommended {QUOTA_BYTES_RECOMMENDED_MAX}"
+                "--quota-backend-bytes exceeds the recommended maximum of \
+                 {QUOTA_BYTES_RECOMMENDED_MAX} bytes"
             ));
         }
         let gates = gates(flags);
@@ -331,8 +335,8 @@ impl Config {
                 ms @ PROGRESS_INTERVAL_MIN_MS.. => ms,
                 ms => {
                     flags.warnings.push(format!(
-                        "--watch-progress-notify-interval={ms}ms is below the minimum: \
-                         {PROGRESS_INTERVAL_MIN_MS}ms is used"
+                        "--watch-progress-notify-interval={ms}ms is below the minimum, so \
+                         {PROGRESS_INTERVAL_MIN_MS}ms is used instead"
                     ));
                     PROGRESS_INTERVAL_MIN_MS
                 }
@@ -341,8 +345,9 @@ impl Config {
             bcrypt_cost: match flags.number("bcrypt-cost", i128::MIN) {
                 cost @ 4..=31 => cost as u32,
                 cost => {
-                    let warning =
-                        format!("--bcrypt-cost={cost} is outside the range 4 to 31: 10 is used");
+                    let warning = format!(
+                        "--bcrypt-cost={cost} is outside the range 4 to 31; using 10 instead"
+                    );
                     flags.warnings.push(warning);
                     10
                 }
@@ -363,7 +368,7 @@ impl Config {
                 "extensive" => true,
                 other => {
                     let warning =
-                        format!("--metrics={other} is not basic or extensive: basic is used");
+                        format!("--metrics={other} is not basic or extensive; using basic instead");
                     flags.warnings.push(warning);
                     false
                 }
@@ -497,8 +502,9 @@ fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
             let count = text.parse::<u64>().ok().or_else(|| {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(
-                    "--auto-compaction-retention={text} keeps {count} revisions: for a duration, \
-                     set --auto-compaction-mode=periodic"
+                    "--auto-compaction-retention={text} keeps {count} revisions, because the \
+                     compaction mode is revision. To keep history for a duration, set \
+                     --auto-compaction-mode=periodic"
                 ));
                 Some(count)
             });

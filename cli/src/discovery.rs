@@ -160,7 +160,7 @@ async fn by_dns(
     };
     if !urls.iter().any(is_own) {
         return Err(format!(
-            "cannot find local etcd member \"{}\" in SRV records: they list {}, but \
+            "cannot find local etcd member \"{}\" in SRV records: the records list {}, but \
              --initial-advertise-peer-urls={}",
             config.name,
             joined(&urls),
@@ -190,8 +190,8 @@ impl Registry<'_> {
         let found = self.read(&size_key, "").await;
         let size = found.first().ok_or_else(|| {
             format!(
-                "discovery: size key not found: write the number of initial members to \
-                     {size_key}"
+                "discovery: size key not found: write the number of initial members to the key \
+                 {size_key} in the discovery service"
             )
         })?;
         let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.trim().parse().ok());
@@ -214,8 +214,8 @@ impl Registry<'_> {
             if !found.iter().any(|pair| pair.key == own_key.as_bytes()) {
                 if found.len() == size {
                     return Err(format!(
-                        "discovery: cluster is full: {size} members registered under {below} \
-                         before this one"
+                        "discovery: cluster is full: {size} members registered under the prefix \
+                         {below} before this member"
                     ));
                 }
                 self.write(&own_key, &own).await;

@@ -188,9 +188,9 @@ pub fn parse(
         return Err(Exit::fail(
             1,
             format!(
-                "quorate: the {command} command is not implemented: run \"etcd {command} \
-                     start\" of any etcd 3.5 or later in front of quorate, or connect clients \
-                     directly to the members\n"
+                "quorate: the {command} command is not implemented: connect clients directly to \
+                 the members, or run \"etcd {command} start\" from etcd 3.5 or later in front of \
+                 quorate\n"
             ),
         ));
     }
@@ -329,7 +329,7 @@ Usage: quorate [flags]       Run a member
 Every flag can also be set by an environment variable, such as ETCD_DATA_DIR for --data-dir.
 A DURATION has a unit: 500ms, 10s, 5m or 1h30m. Turn a boolean flag off with --flag=false.
 Flags marked [no effect] are accepted for compatibility with etcd.
-Flags marked [not supported] prevent the start unless they have their default value.
+The member refuses to start if a flag marked [not supported] is set to a non-default value.
 ";
 const HELP_INDENT: &str = "      ";
 const HELP_WIDTH: usize = 100;

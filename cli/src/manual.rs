@@ -11,7 +11,7 @@ use std::path::Path;
 pub struct Completion {
     /// Shell to generate the script for
     pub shell: Shell,
-    /// Accepted for etcdctl 3.4 and 3.5, without effect
+    /// Accepted for compatibility with etcdctl 3.4 and 3.5; has no effect
     #[arg(long, hide = true)]
     no_descriptions: bool,
 }

@@ -14,7 +14,7 @@ file named by `--config-file`. A `DURATION` has a unit: `500ms`, `10s`, `5m` or 
 without a value is a boolean; turn it off with `--flag=false`.
 
 Flags marked **no effect** are accepted for compatibility with etcd. Flags marked **not supported**
-prevent the start unless they have their default value.
+must keep their default value, or the member refuses to start.
 [Configuration syntax](../configuration.md) describes values and the file, and
 [Compatibility](../compatibility.md) lists the differences from etcd.
 ";

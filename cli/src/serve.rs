@@ -124,17 +124,17 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
             "this member has been removed from the cluster".to_string()
         }
         Ended::IncarnationRefused => {
-            "this member's data directory is not the one the cluster knows for its member ID (it \
-             was wiped or replaced): remove the member, add it again, and start it with an empty \
-             data directory and --initial-cluster-state existing"
+            "this member's data directory is not the one the cluster knows for its member ID \
+             (the directory was wiped or replaced). Remove the member, add it again, and start it \
+             with an empty data directory and --initial-cluster-state existing"
                 .to_string()
         }
         Ended::OlderCopy { acked, last } => {
             format!(
-                "this member's Raft log ends at index {last}, but it had acknowledged index \
-                     {acked}: its data directory is an older copy; remove the member, add it \
-                     again, and start it with an empty data directory and --initial-cluster-state \
-                     existing"
+                "this member's Raft log ends at index {last}, but the member had acknowledged \
+                 index {acked}, so its data directory is an older copy. To recover, remove the \
+                 member, add it again, and start it with an empty data directory and \
+                 --initial-cluster-state existing"
             )
         }
         // What the disk has refused, the kernel may pretend to have written.

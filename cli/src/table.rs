@@ -133,12 +133,13 @@ const MEMBER: &[Flag] = &[
     flag("name", "NAME", "default",
         "Name of this member; must match its entry in --initial-cluster"),
     flag("data-dir", "DIR", "",
-        "Data directory (default: NAME.quorate, or NAME.etcd if only that one holds a member)"),
+        "Data directory (default: NAME.quorate, or NAME.etcd if only NAME.etcd contains member \
+         data)"),
     flag("wal-dir", "DIR", "",
         "Directory for the write-ahead log (default: member/wal in --data-dir)"),
     flag("config-file", "FILE", "",
-        "YAML configuration file with flag names as keys; all other flags and variables are then \
-         ignored"),
+        "YAML configuration file with flag names as keys. If set, all other flags and \
+         environment variables are ignored"),
     flag("listen-peer-urls", "URLS", "http://localhost:2380",
         "URLs to listen on for traffic from other members, comma-separated"),
     flag("listen-client-urls", "URLS", "http://localhost:2379",
@@ -149,10 +150,10 @@ const MEMBER: &[Flag] = &[
     flag("heartbeat-interval", "MS", "100",
         "Interval between the leader's heartbeats, in milliseconds"),
     flag("election-timeout", "MS", "1000",
-        "Time without a heartbeat before a follower starts an election, in milliseconds; at \
-         least 5 times --heartbeat-interval, at most 50000"),
+        "Time without a heartbeat before a follower starts an election, in milliseconds. Must be \
+         at least 5 times --heartbeat-interval, and at most 50000"),
     switch("initial-election-tick-advance", true,
-        "Shorten the first election timeout after a start").idle(),
+        "Shorten the first election timeout after the member starts").idle(),
     switch("pre-vote", true,
         "Use Raft's pre-vote phase, so that a rejoining member does not disrupt the leader"),
     flag("raft-read-timeout", "DURATION", "5s", "Read timeout on peer connections").idle(),
@@ -162,11 +163,12 @@ const MEMBER: &[Flag] = &[
     switch("strict-reconfig-check", true,
         "Reject membership changes that would cause a loss of quorum"),
     flag("feature-gates", "GATES", "",
-        "etcd feature gates as NAME=true or NAME=false, comma-separated. LeaseCheckpoint and \
-         InitialCorruptCheck change behavior; CompactHashCheck and LeaseCheckpointPersist are \
-         always on; the others have no effect"),
+        "etcd feature gates as NAME=true or NAME=false, comma-separated. Only LeaseCheckpoint \
+         and InitialCorruptCheck have an effect. CompactHashCheck and LeaseCheckpointPersist are \
+         always on"),
     flag("client-threads", "N", "0",
-        "Number of threads that serve client requests; 0 starts one per CPU core, and at most one per 64 MiB of a cgroup memory limit"),
+        "Number of threads that serve client requests; 0 means one per CPU core. Under a cgroup \
+         memory limit, 0 starts at most one thread per 64 MiB of the limit"),
 ];
 
 #[rustfmt::skip]
@@ -179,10 +181,11 @@ const CLUSTERING: &[Flag] = &[
         "All members at bootstrap, including this one, as NAME=PEER_URL, comma-separated \
          (default: only this member)"),
     flag("initial-cluster-token", "TOKEN", "etcd-cluster",
-        "Token from which the cluster ID is derived at bootstrap; use a different one for each \
+        "Token from which the cluster ID is derived at bootstrap; use a different token for each \
          cluster"),
     flag("initial-cluster-state", "STATE", "new",
-        "new to bootstrap a cluster, or existing to join a running one after `member add`"),
+        "Use `new` to bootstrap a cluster, or `existing` to join a running cluster after `member \
+         add`"),
     flag("discovery", "URL", "",
         "URL of an etcd v2 discovery service")
         .refused("list the members in --initial-cluster instead"),
@@ -190,7 +193,7 @@ const CLUSTERING: &[Flag] = &[
     flag("discovery-proxy", "URL", "", "HTTP proxy for v2 discovery").idle(),
     flag("discovery-srv", "DOMAIN", "", "Domain whose DNS SRV records list the initial members"),
     flag("discovery-srv-name", "NAME", "",
-        "Suffix of the SRV service name, for domains with several clusters"),
+        "Suffix added to the DNS SRV service name, to distinguish clusters in the same domain"),
     flag("discovery-endpoints", "URLS", "",
         "Client URLs of the etcd v3 discovery service used at bootstrap, comma-separated"),
     flag("discovery-token", "TOKEN", "",
@@ -204,7 +207,8 @@ const CLUSTERING: &[Flag] = &[
     flag("discovery-keepalive-timeout", "DURATION", "6s",
         "Timeout for keepalive pings to the discovery service").idle(),
     switch("discovery-insecure-transport", true,
-        "Connect to the discovery service without TLS; Quorate uses the URL's scheme instead")
+        "Connect to the discovery service without TLS. In Quorate, the URL scheme in \
+         --discovery-endpoints decides whether TLS is used")
         .idle(),
     switch("discovery-insecure-skip-tls-verify", false,
         "Skip verification of the discovery service's certificate").idle(),
@@ -214,7 +218,7 @@ const CLUSTERING: &[Flag] = &[
         "CA certificates for verifying the discovery service (PEM)"),
     flag("discovery-user", "USER", "", "User for the discovery service, as NAME or NAME:PASSWORD"),
     flag("discovery-password", "PASSWORD", "",
-        "Password for --discovery-user, if that has only a name"),
+        "Password for the discovery service, if --discovery-user does not include a password"),
 ];
 
 #[rustfmt::skip]
@@ -225,10 +229,10 @@ const CERTIFICATES: &[Flag] = &[
         "CA certificates for verifying client certificates (PEM); if set, clients must present a \
          certificate"),
     switch("client-cert-auth", false,
-        "Require clients to present a certificate signed by a CA in --trusted-ca-file; with \
-         authentication enabled, its common name (CN) is the user name"),
+        "Require clients to present a certificate signed by a CA in --trusted-ca-file. If \
+         authentication is enabled, the certificate's common name (CN) is used as the user name"),
     flag("client-cert-file", "FILE", "",
-        "Client certificate for etcd's connection to itself (PEM)").idle(),
+        "Client certificate that etcd uses when it connects to its own client URLs (PEM)").idle(),
     flag("client-key-file", "FILE", "", "Private key for --client-cert-file (PEM)").idle(),
     flag("client-crl-file", "FILE", "",
         "Certificate revocation list (CRL) for client certificates"),
@@ -279,18 +283,19 @@ const CLIENTS: &[Flag] = &[
         "Time to wait for the reply to a ping before closing the connection; 0 disables pings"),
     switch("socket-reuse-port", false,
         "Set SO_REUSEPORT on listeners, so that several processes can bind the same port"),
-    switch("socket-reuse-address", false, "Set SO_REUSEADDR on listeners; Quorate always sets it"),
+    switch("socket-reuse-address", false, "Set SO_REUSEADDR on listeners; Quorate sets this socket option even without the flag"),
     flag("keyspace-domain", "DOMAIN", "",
         "Domain for selecting a keyspace by host name: clients that connect to NAME.DOMAIN use \
          keyspace NAME"),
     flag("keyspace-lost-after", "DURATION", "5m",
-        "How long a member may be unreachable before its keyspace replicas are recreated on \
-         other members; at least 1s"),
+        "How long a member may be unreachable before the keyspace replicas that it hosts are \
+         recreated on other members (minimum: 1s)"),
     switch("hold-cluster-version", false,
-        "Do not finalize an upgrade automatically; only `quorate ctl upgrade finalize` does"),
+        "Never finalize an upgrade automatically, so that a rollback stays possible until you \
+         run `quorate ctl upgrade finalize`"),
     flag("finalize-upgrade-after", "DURATION", "24h",
-        "Time from when all members run a new release until the upgrade is finalized \
-         automatically, which prevents a rollback"),
+        "How long to wait, once all members run a new release, before finalizing the upgrade \
+         automatically. A finalized upgrade cannot be rolled back"),
     flag("listen-keyspace-urls", "NAME=URL,...", "",
         "Additional client URLs that each serve one keyspace, as KEYSPACE=URL, comma-separated"),
     switch("enable-grpc-gateway", true, "Serve the JSON API (gRPC gateway) under /v3/"),
@@ -300,13 +305,14 @@ const CLIENTS: &[Flag] = &[
     flag("host-whitelist", "NAMES", "*",
         "Host names accepted in HTTP requests without TLS, comma-separated; * allows all"),
     flag("watch-progress-notify-interval", "DURATION", "10m",
-        "Interval between progress notifications to idle watchers that requested them")
+        "Interval between progress notifications, which are sent to idle watchers that ask for \
+         them")
         .was_experimental(),
     flag("auth-token", "TYPE", "simple",
         "Type of authentication token: simple, or \
          jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE[,ttl=DURATION]"),
     flag("auth-token-ttl", "SECONDS", "300",
-        "Time after its last use at which a simple token expires, in seconds"),
+        "Number of seconds that a simple authentication token stays valid after its last use"),
     flag("bcrypt-cost", "N", "10", "bcrypt cost factor for hashing passwords, from 4 to 31"),
 ];
 
@@ -314,18 +320,19 @@ const CLIENTS: &[Flag] = &[
 const LOGS: &[Flag] = &[
     flag("log-level", "LEVEL", "info",
         "Minimum level of log messages: debug, info, warn, error, panic or fatal"),
-    flag("logger", "LOGGER", "zap", "Logger whose output format is used; only zap is supported"),
+    flag("logger", "LOGGER", "zap", "Logger type, as in etcd; only zap is supported"),
     flag("log-format", "FORMAT", "json", "Format of log messages: json or console"),
     flag("log-outputs", "OUTPUTS", "default",
-        "Log destinations, comma-separated: stderr, stdout, systemd/journal or file paths; \
-         default means stderr"),
+        "Log destinations, comma-separated: stderr, stdout, systemd/journal or file paths. The \
+         value `default` means stderr"),
     switch("disable-log-sampling", false, "Disable sampling of repeated log messages").idle(),
     switch("enable-log-rotation", false,
         "Rotate the log file; --log-outputs must name exactly one file"),
     flag("log-rotation-config-json", "JSON",
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
-        "Log rotation settings: maxsize of a file in MB, maxage of old files in days, maxbackups \
-         as a number of files (0 keeps all), and compress; localtime has no effect"),
+        "Log rotation settings as JSON: maxsize (MB per file), maxage (days to keep old files), \
+         maxbackups (number of old files to keep; 0 keeps all) and compress. The localtime \
+         setting has no effect"),
     flag("warning-apply-duration", "DURATION", "100ms",
         "Log a warning when applying a request takes longer than this").was_experimental(),
     flag("warning-unary-request-duration", "DURATION", "300ms",
@@ -343,7 +350,7 @@ const LOGS: &[Flag] = &[
     flag("distributed-tracing-service-name", "NAME", "etcd",
         "Service name reported in traces").was_experimental(),
     flag("distributed-tracing-instance-id", "ID", "",
-        "Service instance ID reported in traces; use a different one for each member")
+        "Service instance ID reported in traces; use a different ID for each member")
         .was_experimental(),
     flag("distributed-tracing-sampling-rate", "N", "0",
         "Number of requests traced per million, from 0 to 1000000").was_experimental(),
@@ -358,26 +365,29 @@ const STORAGE: &[Flag] = &[
         "How --auto-compaction-retention is interpreted: periodic (a duration) or revision (a \
          number of revisions)"),
     flag("auto-compaction-retention", "RETENTION", "0",
-        "History kept by automatic compaction: a duration or a number of hours in periodic mode, \
-         a number of revisions in revision mode; 0 disables automatic compaction"),
+        "How much key history automatic compaction keeps; 0 disables automatic compaction. In \
+         periodic mode, give a duration or a number of hours. In revision mode, give a number of \
+         revisions"),
     flag("snapshot-count", "ENTRIES", "10000",
-        "Number of applied Raft entries that triggers a checkpoint of the store, after which the \
-         Raft log can be truncated"),
+        "Number of applied Raft entries that triggers a checkpoint. A checkpoint writes the \
+         store to disk, so that the Raft log can be truncated"),
     flag("snapshot-catchup-entries", "ENTRIES", "5000",
         "Number of applied Raft entries kept so that a slow follower can catch up without a \
          snapshot").was_experimental(),
     flag("cache-bytes", "BYTES", "268435456",
-        "Size of the store's page cache, in bytes; at least 1048576. The default is at most a quarter of a cgroup memory limit"),
+        "Size of the store's page cache, in bytes (minimum: 1048576). Under a cgroup memory \
+         limit, the default is capped at a quarter of the limit"),
     switch("memory-mlock", false,
         "Lock the process's memory in RAM, so that it is never swapped out").was_experimental(),
     flag("corrupt-check-time", "DURATION", "0s",
-        "Interval of etcd's periodic corruption check; Quorate compares the members' state \
-         hashes continuously, whatever the value").was_experimental(),
+        "In etcd, the interval between corruption checks. Quorate compares the members' data \
+         hashes continuously, regardless of this flag").was_experimental(),
     flag("compact-hash-check-time", "DURATION", "1m",
-        "Interval of etcd's compaction hash check; Quorate compares the members' state hashes \
-         continuously, whatever the value").was_experimental(),
+        "In etcd, the interval between compaction hash checks. Quorate compares the members' \
+         data hashes continuously, regardless of this flag").was_experimental(),
     flag("bootstrap-defrag-threshold-megabytes", "MB", "0",
-        "Defragment at startup if that frees at least this many MiB; 0 disables it")
+        "Defragment the store at startup if at least this many MiB would be freed; 0 disables \
+         defragmentation at startup")
         .was_experimental(),
     flag("compaction-batch-limit", "N", "1000",
         "Maximum number of revisions deleted in one compaction batch").was_experimental().idle(),
@@ -399,8 +409,8 @@ const STORAGE: &[Flag] = &[
 const UNSAFE: &[Flag] = &[
     switch("force-new-cluster", false,
         "Remove all other members and start a one-member cluster from this data directory. \
-         Writes that this member did not receive are lost, as are keyspaces without a replica on \
-         it. Ignored while another member responds"),
+         Writes that this member did not receive are lost, and so are keyspaces that have no \
+         replica on this member. The flag is ignored if another member responds"),
     switch("unsafe-no-fsync", false,
         "Disable fsync; a power failure or kernel crash can then lose or corrupt data"),
 ];
@@ -411,13 +421,14 @@ const GATES: &[Flag] = &[
         "Compare this member's data with its peers before serving clients (feature gate \
          InitialCorruptCheck)"),
     switch("experimental-compact-hash-check-enabled", false,
-        "Compare the members' hashes (feature gate CompactHashCheck); Quorate always does"),
+        "Compare the members' data hashes to detect corruption (feature gate CompactHashCheck); \
+         always on in Quorate"),
     switch("experimental-enable-lease-checkpoint", false,
         "Replicate the remaining TTL of long leases every 5 minutes, so that a leader change \
-         does not reset it (feature gate LeaseCheckpoint)"),
+         does not reset the TTL (feature gate LeaseCheckpoint)"),
     switch("experimental-enable-lease-checkpoint-persist", false,
-        "Keep lease checkpoints across restarts (feature gate LeaseCheckpointPersist); Quorate \
-         always does"),
+        "Keep lease checkpoints across restarts (feature gate LeaseCheckpointPersist); always on \
+         in Quorate"),
     switch("experimental-stop-grpc-service-on-defrag", false,
         "Stop serving clients during defragmentation (feature gate StopGRPCServiceOnDefrag)")
         .idle(),

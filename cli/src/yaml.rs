@@ -183,7 +183,11 @@ impl Builder {
     }
 
     fn alias(&mut self, anchor: &str) -> Result<(), Error> {
-        let unknown = || Error::Content(format!("no complete anchor precedes the alias *{anchor}"));
+        let unknown = || {
+            Error::Content(format!(
+                "the YAML alias *{anchor} must come after the complete definition of its anchor"
+            ))
+        };
         let value = self.anchors.get(anchor).ok_or_else(unknown)?.clone();
         self.count(value.nodes, value.bytes, value.depth)?;
         self.add(None, value);
@@ -205,12 +209,20 @@ impl Builder {
             None if is_plain => Node::Plain(text),
             Some("null") if is_null => Node::Null,
             Some("int" | "float" | "bool" | "merge") => Node::Plain(text),
-            Some("null") => return Err(Error::Content(format!("!!null {text} is not null"))),
+            Some("null") => {
+                return Err(Error::Content(format!(
+                    "the value {text} has the YAML tag !!null, but is not null"
+                )));
+            }
             Some("binary") => {
                 let bytes =
                     base64::engine::general_purpose::STANDARD.decode(text.replace('\n', ""));
                 let text = bytes.ok().and_then(|bytes| String::from_utf8(bytes).ok());
-                let invalid = || Error::Content("a !!binary value is not text in base64".into());
+                let invalid = || {
+                    Error::Content(
+                        "a value with the YAML tag !!binary is not base64-encoded text".into(),
+                    )
+                };
                 Node::Text(text.ok_or_else(invalid)?)
             }
             _ => Node::Text(text),
@@ -259,7 +271,11 @@ fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
                     match &**source {
                         Node::Map(source) => map.extend(source.clone()),
                         Node::Null => {}
-                        _ => return Err(Error::Content("<< needs a map or a list of maps".into())),
+                        _ => {
+                            return Err(Error::Content(
+                                "the YAML merge key << needs a map or a list of maps".into(),
+                            ));
+                        }
                     }
                 }
             }

@@ -64,18 +64,18 @@ fn a_held_version_rises_only_by_the_command_and_with_all_members() {
     let mut cluster = Cluster::start("version-held", 3, &flags);
     wait_for_status(
         &cluster.members[0],
-        "Any member can be rolled back. Version 2 will be set only by",
+        "Any member can be rolled back. The upgrade to cluster version 2 will not be finalized",
     );
     ok(&cluster.members[0], &["put", "k", "v"]);
     cluster.members[2].kill();
-    wait_for_status(&cluster.members[0], "Version 2 is held back by m3.");
+    wait_for_status(&cluster.members[0], "to be upgraded or to reconnect: m3.");
     wait_for(&cluster.members[0], &["upgrade", "finalize"], "held back by m3 (not connected)");
     assert!(cluster.members.iter().all(|member| store_format(member) == Some(4)));
 
     cluster.members[2].start();
     cluster.wait_ready();
     let member = &cluster.members[1];
-    wait_for_status(member, "will be set only by");
+    wait_for_status(member, "will not be finalized automatically");
     ctl(member, &["upgrade", "finalize", "-w", "fields"]).fails("not supported");
     ok(member, &["keyspace", "create", "tenant"]);
     ctl(member, &["--keyspace=tenant", "upgrade", "finalize"]).fails("default keyspace");
@@ -101,7 +101,7 @@ fn the_version_rises_after_the_delay_once_no_member_holds_it() {
     member.add_flag("--hold-cluster-version=false");
     member.start();
     member.serves();
-    wait_for_status(member, "Version 2 will be set in 24h 0m");
+    wait_for_status(member, "version 2 will be finalized automatically after a delay of 24h 0m");
     member.kill();
     member.add_flag("--finalize-upgrade-after=1s");
     member.start();

@@ -27,14 +27,14 @@ pub enum User {
         /// User name, or NAME:PASSWORD
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Prompt for the password; set to false to read it from standard input
+        /// Prompt for the password; with --interactive=false, the password is read from standard input
         #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
         #[arg(require_equals = true, default_missing_value = "true")]
         interactive: bool,
         /// Password of the new user, instead of prompting for it
         #[arg(long, default_value = "", hide_default_value = true)]
         new_user_password: String,
-        /// Create a user without a password, who authenticates with a client certificate
+        /// Create the user without a password; the user then authenticates with a client certificate
         #[arg(long)]
         no_password: bool,
     },
@@ -60,7 +60,7 @@ pub enum User {
         /// User name
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Prompt for the password; set to false to read it from standard input
+        /// Prompt for the password; with --interactive=false, the password is read from standard input
         #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
         #[arg(require_equals = true, default_missing_value = "true")]
         interactive: bool,

@@ -15,10 +15,10 @@ use tokio::task::JoinSet;
 
 #[derive(Subcommand)]
 pub enum Check {
-    /// Write for 60 seconds and check throughput and latency. The loads s, m, l and xl are 150,
+    /// Write for 60 seconds and check throughput and latency. The --load sizes s, m, l and xl mean 150,
     /// 1000, 8000 and 15000 writes per second
     Perf(Load<'p'>),
-    /// Write many keys and report the member's memory use. The loads s, m, l and xl are 10000,
+    /// Write many keys and report the member's memory use. The --load sizes s, m, l and xl mean 10000,
     /// 100000, 1000000 and 3000000 keys
     Datascale(Load<'d'>),
 }
@@ -29,7 +29,7 @@ pub struct Load<const WHAT: char> {
     /// Size of the workload: s, m, l or xl
     #[arg(long, default_value = "s")]
     load: String,
-    /// Prefix of the test keys; no existing key may have it
+    /// Prefix of the test keys; the test refuses to run if keys with this prefix already exist
     #[arg(long, default_value = if WHAT == 'p' { "/etcdctl-check-perf/" } else { "/etcdctl-check-datascale/" })]
     prefix: String,
     /// Compact the key history after the test

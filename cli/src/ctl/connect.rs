@@ -55,11 +55,11 @@ pub struct Connection {
     #[arg(short = 'd', long, global = true, env = "ETCDCTL_DISCOVERY_SRV")]
     #[arg(value_name = "DOMAIN")]
     pub discovery_srv: Option<String>,
-    /// Suffix of the SRV service name, for domains with several clusters
+    /// Suffix added to the DNS SRV service name, to distinguish clusters in the same domain
     #[arg(long, global = true, env = "ETCDCTL_DISCOVERY_SRV_NAME")]
     #[arg(value_name = "NAME")]
     pub discovery_srv_name: Option<String>,
-    /// Accept endpoints without TLS from SRV records
+    /// Also accept non-TLS endpoints found in DNS SRV records
     #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
     #[arg(require_equals = true, default_missing_value = "true")]
     #[arg(env = "ETCDCTL_INSECURE_DISCOVERY", hide = true)]
@@ -72,8 +72,7 @@ pub struct Connection {
     #[arg(long, global = true, default_value = "5s", value_parser = time)]
     #[arg(env = "ETCDCTL_COMMAND_TIMEOUT", value_name = "DURATION")]
     pub command_timeout: Duration,
-    /// Interval between pings on an idle connection; less than 10s is raised to 10s, and 0 disables
-    /// pings
+    /// Interval between pings on an idle connection; 0 disables pings. Other values below 10s are treated as 10s
     #[arg(long, global = true, default_value = "2s", value_parser = time, hide = true)]
     #[arg(env = "ETCDCTL_KEEPALIVE_TIME", value_name = "DURATION")]
     pub keepalive_time: Duration,
@@ -107,13 +106,13 @@ pub struct Connection {
     /// User to authenticate as: NAME:PASSWORD, or NAME to be prompted for the password
     #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
     pub user: Option<Secret>,
-    /// Password for --user, which is then read as a name only
+    /// Password for --user. If set, the whole value of --user is taken as the user name
     #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     pub password: Option<Secret>,
     /// JWT to authenticate with instead of --user
     #[arg(long, global = true, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
     pub auth_jwt_token: Option<Secret>,
-    /// Keyspace to use (default: the one that the endpoint selects, otherwise the default keyspace)
+    /// Keyspace to use. Without this flag, the endpoint's host name or port can select a keyspace; otherwise the default keyspace is used
     #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
     pub keyspace: Option<String>,
 }

@@ -22,7 +22,7 @@ pub struct History {
     /// Key whose changes are shown
     #[arg(value_name = "KEY")]
     key: Typing,
-    /// Print whole values instead of their first 60 bytes; -w json always does
+    /// Print whole values instead of their first 60 bytes. JSON output always has whole values
     #[arg(long)]
     full: bool,
 }

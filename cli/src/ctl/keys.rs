@@ -22,7 +22,7 @@ pub struct Get {
     /// Key, and optional range end (exclusive)
     #[arg(value_name = "KEY [END]")]
     args: Vec<Typing>,
-    /// l for a linearizable read, or s for a serializable read, which may be stale
+    /// Read consistency: `l` (linearizable) or `s` (serializable). A serializable read may return stale data
     #[arg(long, default_value = "l")]
     consistency: String,
     /// Sort order: ASCEND or DESCEND (default: ASCEND)
@@ -103,7 +103,7 @@ pub struct Del {
     /// Select all keys greater than or equal to KEY, in byte order
     #[arg(long)]
     from_key: bool,
-    /// Delete the range [KEY, END) without the warning and the 2-second delay
+    /// Confirm that you mean to delete the range [KEY, END). Without this flag, a range delete first prints a warning and waits 2 seconds
     #[arg(long)]
     range: bool,
     /// Print the deleted key-value pairs

@@ -156,7 +156,8 @@ impl Lock {
         let ended = biased_select! {
             ended = running.as_mut() => ended?,
             () = session.lost(ctl) => {
-                eprintln!("session expired: others may hold the lock while the command runs");
+                eprintln!("session expired: the lock is lost, and another client may acquire it \
+                           while the command is still running");
                 running.await?
             },
         };

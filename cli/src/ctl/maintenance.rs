@@ -25,7 +25,7 @@ pub struct Defrag {
     /// Use the endpoints of all members in the member list instead of --endpoints
     #[arg(long)]
     cluster: bool,
-    /// Defragment the data directory of a stopped member instead, as `quorate utl defrag` does
+    /// Defragment this data directory of a stopped member instead of the endpoints; same as `quorate utl defrag`
     #[arg(long)]
     pub data_dir: Option<PathBuf>,
 }
@@ -38,7 +38,7 @@ pub enum Downgrade {
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
     },
-    /// Start a downgrade job to an etcd version; Quorate only records it
+    /// Start a downgrade to an older etcd version. Quorate records the request but does not downgrade any member
     Enable {
         /// Target etcd version, such as 3.5
         #[arg(value_name = "VERSION")]

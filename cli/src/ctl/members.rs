@@ -12,7 +12,7 @@ use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 pub enum Member {
     /// List the members
     List {
-        /// l for a linearizable read, or s for a serializable read, which works without a quorum
+        /// Read consistency: `l` (linearizable) or `s` (serializable). A serializable read works without a quorum
         #[arg(long, default_value = "l")]
         consistency: String,
     },

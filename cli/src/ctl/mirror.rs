@@ -29,7 +29,7 @@ pub struct MakeMirror {
     /// Mirror only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Skip the initial copy, and mirror the changes from this revision on
+    /// Skip the initial copy of the keys, and mirror changes starting at this revision
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     rev: i64,
     /// Maximum number of operations in one transaction at the destination
@@ -57,7 +57,7 @@ pub struct MakeMirror {
     /// User at the destination: NAME:PASSWORD, or NAME to be prompted for the password
     #[arg(long)]
     dest_user: Option<Secret>,
-    /// Password for --dest-user, which is then read as a name only
+    /// Password for --dest-user. If set, the whole value of --dest-user is taken as the user name
     #[arg(long)]
     dest_password: Option<Secret>,
 }

@@ -130,7 +130,7 @@ enum Command {
     Alarm(maintenance::Alarm),
     /// Defragment the store of each endpoint, returning free space to the file system
     Defrag(maintenance::Defrag),
-    /// Manage etcd's downgrade job; on Quorate it changes no member (see `upgrade`)
+    /// Validate, start or cancel an etcd downgrade. These commands do not change Quorate members; for Quorate releases, use `upgrade`
     #[command(subcommand)]
     Downgrade(maintenance::Downgrade),
     /// Save, inspect and restore snapshots
@@ -159,14 +159,14 @@ enum Command {
     Check(check::Check),
     /// Show each member's role, load, latency and size, refreshed periodically
     Top(top::Top),
-    /// Check the cluster for problems and suggest a fix for each; exits with 1 if it finds any
+    /// Check the cluster for problems and suggest a fix for each. The exit code is 1 if a problem is found
     Diagnose(diagnose::Diagnose),
     /// Show or finalize an upgrade to a newer Quorate release
     #[command(subcommand)]
     Upgrade(upgrade::Upgrade),
     /// Show the number and size of current keys and values, grouped by key prefix
     Du(du::Du),
-    /// Show every change to a key that has not been compacted
+    /// Show every change to a key since the last compaction
     History(history::History),
     /// Print the version
     Version,

@@ -92,16 +92,17 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     let missing = saved.missing()?;
     if !missing.is_empty() {
         return Ok(Some(format!(
-            "it lacks {}. Take another snapshot when that is resolved, or at a member that has a \
-             replica; restoring this one needs --allow-incomplete",
+            "it lacks {}. Take another snapshot when the missing keyspaces are available, or \
+             from a member that hosts them. To restore this incomplete snapshot, pass \
+             --allow-incomplete",
             MissingKeyspace::list(&missing)
         )));
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "{left_out} keyspaces are hosted on other members, and this member's release \
-                 omits those from snapshots. Use an upgraded member, or save them with `keyspace \
-                 export`"
+            "{left_out} keyspaces are hosted on other members, and this member runs an older \
+             release that omits such keyspaces from snapshots. Take the snapshot from an upgraded \
+             member, or run `keyspace export` for each missing keyspace"
         )
     }))
 }

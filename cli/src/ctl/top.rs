@@ -29,7 +29,7 @@ const COLUMNS: [&str; 10] = [
 
 #[derive(Args)]
 pub struct Top {
-    /// Time between refreshes, over which rates are measured; -w json prints one line per refresh
+    /// Time between refreshes; rates are averaged over this interval. With -w json, each refresh prints one line
     #[arg(long, default_value = "2s", value_name = "DURATION", value_parser = timeout)]
     interval: Duration,
     /// Measure for one interval, print the result and exit

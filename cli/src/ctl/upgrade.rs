@@ -19,7 +19,7 @@ const COLUMNS: [&str; 6] = ["ID", "NAME", "RELEASE", "SUPPORTS", "REQUIRES", "NO
 pub enum Upgrade {
     /// Show the cluster version, each member's release, and whether members can still be rolled back
     Status,
-    /// Raise the cluster version once all members run the new release. No member can be rolled back afterwards
+    /// Finish an upgrade by raising the cluster version. All members must run the new release, and cannot be rolled back afterwards
     Finalize,
 }
 
@@ -62,8 +62,8 @@ impl Upgrade {
             }
         }
         Err(Failure::from(
-            "no reachable member supports this command: they run Quorate 0.1 or etcd. It works \
-             once one member has been upgraded"
+            "no reachable member supports this command, because they all run Quorate 0.1 or \
+             etcd. Upgrade at least one member first"
                 .to_string(),
         ))
     }
@@ -80,8 +80,8 @@ impl Upgrade {
             match self {
                 Upgrade::Finalize if is_late => Status::aborted(
                     "finalization timed out: a member does not respond, or there is no quorum. \
-                     Some members may already require the new version; see \"quorate ctl upgrade \
-                     status\", and run this command again when all members are healthy",
+                     Some members may already require the new version; run \"quorate ctl upgrade \
+                     status\" to check. Finalize again when all members are healthy",
                 ),
                 _ => status,
             }
@@ -155,13 +155,23 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
-        "Other members support a newer version: upgrade this one.".to_string()
+        "Other members support a newer cluster version: upgrade this member.".to_string()
     } else if let Some(names) = names(status, is_behind) {
-        format!("Version {target} is held back by {names}.")
+        format!(
+            "The upgrade to cluster version {target} is waiting for these members to be \
+                 upgraded or to reconnect: {names}."
+        )
     } else if let Some(seconds) = status.finalizes_in_seconds {
-        format!("Version {target} will be set in {}, or now by {finalize}.", delay(seconds))
+        format!(
+            "The upgrade to cluster version {target} will be finalized automatically after a \
+                 delay of {}. To finalize it now, run {finalize}.",
+            delay(seconds)
+        )
     } else {
-        format!("Version {target} will be set only by {finalize}.")
+        format!(
+            "The upgrade to cluster version {target} will not be finalized automatically. To \
+                 finalize it, run {finalize}."
+        )
     };
     format!("Cluster version {}. {rollback} {next}", cluster_version(status))
 }
@@ -206,14 +216,14 @@ mod tests {
     fn the_summary_says_what_happens_next() {
         assert_eq!(summary(&status(2, [2, 2])), "Cluster version 2 (finalized).");
         let mixed = status(1, [2, 1]);
-        assert!(summary(&mixed).ends_with("can be rolled back. Version 2 is held back by b."));
+        assert!(summary(&mixed).ends_with("to be upgraded or to reconnect: b."));
         assert_eq!(releases(&mixed), "0.1.0 (b), 0.2.0 (a)");
         let mut upgraded = status(1, [2, 2]);
         assert!(has_mixed_releases(&mixed) && !has_mixed_releases(&upgraded));
-        assert!(summary(&upgraded).contains("will be set only by"));
+        assert!(summary(&upgraded).contains("will not be finalized automatically"));
         for (seconds, text) in [(86_399, "24h 0m"), (330, "5m 30s"), (45, "45s"), (0, "1s")] {
             upgraded.finalizes_in_seconds = Some(seconds);
-            assert!(summary(&upgraded).contains(&format!("will be set in {text},")), "{text}");
+            assert!(summary(&upgraded).contains(&format!("after a delay of {text}.")), "{text}");
         }
         upgraded.members[0].required_version = 2;
         assert!(summary(&upgraded).contains("can no longer be rolled back: a."));

@@ -19,12 +19,11 @@ pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compac
 
 #[derive(Args)]
 pub struct Watch {
-    /// Key, and optional range end (exclusive); also read from ETCDCTL_WATCH_KEY and
+    /// Key, and optional range end (exclusive). They can also be given in the environment variables ETCDCTL_WATCH_KEY and
     /// ETCDCTL_WATCH_RANGE_END
     #[arg(value_name = "KEY [END]")]
     args: Vec<Typing>,
-    /// Command to run for each event, with ETCD_WATCH_KEY, ETCD_WATCH_VALUE, ETCD_WATCH_EVENT_TYPE
-    /// and ETCD_WATCH_REVISION set
+    /// Command to run for each event. The event is passed in the environment variables ETCD_WATCH_KEY, ETCD_WATCH_VALUE, ETCD_WATCH_EVENT_TYPE and ETCD_WATCH_REVISION
     #[arg(last = true, value_name = "COMMAND")]
     exec: Vec<String>,
     /// Read `watch ...` and `progress` commands from standard input, one per line

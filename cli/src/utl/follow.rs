@@ -23,8 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 pub enum Backup {
     /// Back up a running cluster continuously: snapshot all keyspaces, then record every change
     Run(Box<Follow>),
-    /// List the revisions, times and keyspaces that can be restored, for each history (a cluster's
-    /// unbroken sequence of revisions)
+    /// List the revisions, times and keyspaces that can be restored from a continuous backup. The list is grouped by history: a history is one cluster's unbroken sequence of revisions
     List {
         /// Backup location: a directory, or an s3://, gs:// or az:// URL
         #[arg(value_name = "LOCATION")]
@@ -32,14 +31,14 @@ pub enum Backup {
         #[command(flatten)]
         flags: PlaceFlags,
     },
-    /// Run a trial restore in a scratch directory, and check all other retained objects
+    /// Check a continuous backup: run a trial restore in a scratch directory, and check the backup's other files for damage
     Verify {
         /// Backup location: a directory, or an s3://, gs:// or az:// URL
         #[arg(value_name = "LOCATION")]
         place: String,
         #[command(flatten)]
         state: StateFlags,
-        /// Accept a state in which some keyspaces are outdated or missing
+        /// Succeed even if some keyspaces are outdated or missing at the selected restore point
         #[arg(long)]
         allow_incomplete: bool,
     },
@@ -52,21 +51,19 @@ pub struct Follow {
     place: String,
     #[command(flatten)]
     connection: Connection,
-    /// How long changes are buffered before they are written; they are lost if the cluster is lost
-    /// in that time. In seconds, or a duration such as 500ms
+    /// How long changes are buffered before they are written to the backup, in seconds or as a duration such as 500ms. If the cluster is lost, the backup may lack the changes of this last interval
     #[arg(long, default_value = "5", value_name = "DURATION", value_parser = duration::<1>)]
     lag: Duration,
-    /// Interval between full snapshots of a keyspace: hours, or a duration such as 90m
+    /// Interval between full snapshots of each keyspace, in hours or as a duration such as 90m
     #[arg(long, default_value = "24", value_name = "DURATION", value_parser = duration::<3600>)]
     snapshot_every: Duration,
-    /// Retention period, within which any state can be restored: days, or a duration such as 36h
+    /// How long to keep backup data, in days or as a duration such as 36h. You can restore to any point in this period
     #[arg(long, default_value = "14", value_name = "DURATION", value_parser = duration::<86_400>)]
     keep: Duration,
     /// File to write Prometheus metrics to, for node_exporter's textfile collector
     #[arg(long)]
     metrics_file: Option<PathBuf>,
-    /// Back up everything that exists now and exit; the exit code is non-zero if a keyspace is
-    /// incomplete
+    /// Back up the cluster's current data and exit. The exit code is non-zero if a keyspace could not be backed up completely
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -76,16 +73,16 @@ pub struct Follow {
 /// Which state of a continuous backup a command reads.
 #[derive(Args, Clone)]
 pub struct StateFlags {
-    /// Continuous backup: use the state at this revision (default: the latest)
+    /// For a continuous backup: use the state at this revision (default: the latest)
     #[arg(long, conflicts_with = "to_time")]
     to_revision: Option<i64>,
-    /// Continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
+    /// For a continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
     #[arg(long, value_parser = time)]
     to_time: Option<Target>,
-    /// Continuous backup with several histories: use this one, as named by `backup list`
+    /// Name of the history to use, if a continuous backup contains several. A history is one cluster's unbroken sequence of revisions; run `backup list` to see the names
     #[arg(long)]
     history: Option<String>,
-    /// Continuous backup with several histories: use the newest one of the cluster with this ID
+    /// ID of the cluster whose data to use, if a continuous backup contains several clusters. Selects that cluster's newest history in `backup list`
     #[arg(long)]
     cluster_id: Option<String>,
     #[command(flatten)]
@@ -204,7 +201,10 @@ fn list(histories: &[HistoryListing]) -> Exit {
                 human_bytes(base.bytes),
             );
             if base.format == 1 {
-                out.push_str("  format 1: named keyspaces only as of the snapshot\n");
+                out.push_str(
+                    "  format 1: named keyspaces can be restored only to the time of \
+                              the base snapshot\n",
+                );
             }
         }
         for (from_ms, until_ms) in &history.covered {
@@ -359,17 +359,21 @@ fn metrics(status: &Status) -> String {
         ),
         (
             "covered_timestamp_seconds",
-            "Newest Unix time to which all keyspaces can be restored.",
+            "Latest point in time to which all keyspaces can be restored, as a Unix timestamp.",
             status.covered_ms as f64 / 1000.0,
         ),
     ] {
         page.one(&format!("quorate_backup_{name}"), Type::Gauge, help, value);
     }
-    let help = "Number of retention passes that could not delete all expired objects.";
+    let help = "Number of cleanup runs that failed to delete some expired backup objects.";
     page.one("quorate_backup_prune_failures_total", Type::Counter, help, status.prune_failures);
     let (followed, revision) =
         ("quorate_backup_keyspace_followed", "quorate_backup_keyspace_revision");
-    page.family(followed, Type::Gauge, "1 if the keyspace is being backed up, 0 if it cannot be.");
+    page.family(
+        followed,
+        Type::Gauge,
+        "1 if the keyspace is being backed up, 0 if it cannot be backed up.",
+    );
     for keyspace in &status.keyspaces {
         page.value(followed, &[("keyspace", &keyspace.name)], u8::from(keyspace.problem.is_none()));
     }

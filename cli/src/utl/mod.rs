@@ -33,7 +33,7 @@ struct Typed {
     /// Output format: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// Accepted for etcdutl 3.7: a locked data directory is refused at once
+    /// Accepted for compatibility with etcdutl 3.7; has no effect. If the data directory is locked, the command fails without waiting
     #[arg(long, global = true, hide = true, value_parser = super::ctl::connect::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]
@@ -46,7 +46,7 @@ enum Command {
     Version,
     /// Print a shell completion script
     Completion(manual::Completion),
-    /// Write man pages and completions of the server and its tools into a directory
+    /// Write man pages and shell completion scripts for the server and its tools into a directory
     #[command(hide = true)]
     Manual { dir: PathBuf },
     /// Check the store and the WAL of a stopped member for corruption; changes nothing
@@ -76,7 +76,7 @@ enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Inspect or restore a snapshot, or save one from stopped members
+    /// Inspect or restore a snapshot, or save a snapshot from the data directories of stopped members
     #[command(subcommand)]
     Snapshot(Snapshot),
     /// Run, list and verify continuous backups of a Quorate or etcd cluster, for point-in-time
@@ -102,7 +102,7 @@ pub(crate) enum SnapshotFile {
     Status {
         /// Snapshot file, or a copy of a member's store file (member/snap/db)
         file: PathBuf,
-        /// List each keyspace instead: name, state, revision, replica count, quota
+        /// List the snapshot's keyspaces instead of the summary, each with its name, state, revision, replica count and quota
         #[arg(long)]
         keyspaces: bool,
         #[command(flatten)]
@@ -134,11 +134,10 @@ enum Snapshot {
     Save {
         /// The file to write; it must not exist
         file: PathBuf,
-        /// Data directory of a stopped member; if repeated, each keyspace is taken from the
-        /// directory with its newest state
+        /// Data directory of a stopped member. Repeat the flag to read several members; the newest copy of each keyspace is then saved
         #[arg(long, required = true)]
         data_dir: Vec<PathBuf>,
-        /// The member's --wal-dir; one for each --data-dir, in the same order
+        /// WAL directory, if the member runs with --wal-dir. Give this flag once for each --data-dir, in the same order
         #[arg(long)]
         wal_dir: Vec<PathBuf>,
     },
@@ -181,8 +180,9 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
         true => Err(format!(
-            "{} belongs to user {owner}, who could not read files written by root: run this \
-             command as that user (runuser -u NAME -- ...)",
+            "directory {} belongs to user {owner}, who would be unable to read files that root \
+             writes there. Instead of root, run this command as that user (runuser -u NAME -- \
+             ...)",
             data_dir.display()
         )),
         false => Ok(()),
@@ -198,7 +198,8 @@ pub(super) fn defrag(data_dir: &Path) -> Result<Exit, String> {
     let [before, after] = [done.0, done.1].map(human_bytes);
     let directory = data_dir.display();
     Ok(Exit::print(format!(
-        "finished defragmenting directory {directory}: {before} before, {after} now\n"
+        "finished defragmenting directory {directory}: the store was {before}, and is now \
+         {after}\n"
     )))
 }
 

@@ -107,7 +107,13 @@ fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
     let content: Box<dyn io::Read> = match method {
         CompressionMethod::STORE => Box::new(entry.reader()),
         CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.reader())),
-        other => return Err(format!("{other:?} is not supported: use unzip").into()),
+        other => {
+            return Err(format!(
+                "compression method {other:?} is not supported: extract the \
+                                     snapshot with unzip"
+            )
+            .into());
+        }
     };
     io::copy(&mut entry.verifying_reader(content), copy)?;
     Ok(())

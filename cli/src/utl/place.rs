@@ -31,11 +31,11 @@ const SCRATCH_PREFIX: &str = ".quorate-scratch-";
 
 #[derive(Args, Clone)]
 pub struct PlaceFlags {
-    /// Continuous backup: fail a request when the object store does not respond for this long
+    /// For a continuous backup: how long to wait for a response from the object store before a request fails
     #[arg(long, default_value = "30s", value_parser = timeout, env = "QUORATE_STORE_TIMEOUT")]
     #[arg(value_name = "DURATION")]
     store_timeout: Duration,
-    /// Continuous backup: an existing directory for uncompressed snapshots while they are transferred
+    /// For a continuous backup: directory for temporary, uncompressed snapshot files. The directory must exist
     #[arg(long, env = "QUORATE_SCRATCH_DIR")]
     scratch_dir: Option<PathBuf>,
 }
@@ -119,10 +119,12 @@ fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, Stri
         remove_partial_files(directory);
     } else if !directory
         .metadata()
-        .map_err(|error| format!("there is no backup there: {error}"))?
+        .map_err(|error| format!("there is no backup at this location: {error}"))?
         .is_dir()
     {
-        return Err("a continuous backup must be a directory, but this is a file".to_string());
+        return Err(
+            "a continuous backup must be a directory, but this location is a file".to_string()
+        );
     }
     let store = LocalFileSystem::new_with_prefix(directory).map_err(text)?;
     Ok((Box::new(store.with_fsync(true).with_automatic_cleanup(true)), Key::default()))
@@ -340,7 +342,7 @@ impl Scratch {
             }
         }
         Err(format!(
-            "cannot create a scratch directory ({}); choose one with --scratch-dir",
+            "cannot create a scratch directory ({}); choose a directory with --scratch-dir",
             failures.join("; ")
         ))
     }

@@ -25,15 +25,14 @@ use tokio::runtime::Runtime;
 
 #[derive(Args)]
 pub struct Restore {
-    /// Quorate or etcd snapshot, copy of a store file (member/snap/db), or the directory or URL of
-    /// a continuous backup
+    /// Backup to restore: a Quorate or etcd snapshot, a copy of a store file (member/snap/db), or the directory or URL of a continuous backup
     file: PathBuf,
     #[command(flatten)]
     state: StateFlags,
     /// Name of this member; must match its entry in --initial-cluster
     #[arg(long, default_value = "default")]
     name: String,
-    /// Data directory to create (default: NAME.quorate, as for the server)
+    /// Data directory to create (default: NAME.quorate, where NAME is the value of --name)
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Directory for the new member's WAL; give the server the same --wal-dir
@@ -43,27 +42,25 @@ pub struct Restore {
     /// every member
     #[arg(long, default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// Token from which the new cluster's ID is derived; use the same new value for every member
+    /// Token from which the new cluster's ID is derived. Choose a new token, and use it for every member
     #[arg(long, default_value = "etcd-cluster")]
     initial_cluster_token: String,
     /// Peer URLs of this member, comma-separated
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
-    /// Skip the integrity hash check; needed for a file copied from a data directory, which has no
-    /// hash
+    /// Skip the snapshot's integrity hash check. Required for a file copied from a data directory, because such a file has no hash
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
     skip_hash_check: bool,
-    /// Restore a backup that lacks some of its cluster's keyspaces; the new cluster will not have them
+    /// Restore even if some keyspaces are missing from the backup. The new cluster will not have those keyspaces
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
     source_wal: WalFlags,
-    /// Add this number to the restored revision, so that revisions do not go backwards for clients
-    /// that saw writes after the backup; requires --mark-compacted
+    /// Add this number to the restored revision, so that clients never see the revision go backwards. Requires --mark-compacted
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..1 << 62))]
     bump_revision: i64,
-    /// Mark the bumped revision as compacted, so that watchers list again; requires --bump-revision
+    /// Mark the history up to the bumped revision as compacted, so that watching clients must reload their data. Requires --bump-revision
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
     mark_compacted: bool,
@@ -103,8 +100,8 @@ impl Restore {
         if taken.map_err(|error| error.to_string())? {
             let directory = config.data_dir.display();
             return Err(format!(
-                "data-dir \"{directory}\" not empty: it already holds a member; move it away, or \
-                 choose another --data-dir"
+                "data-dir \"{directory}\" not empty: it already holds a member's data. Move the \
+                 directory away, or choose another --data-dir"
             ));
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -103,7 +103,11 @@ fn open_members(
     wal_dirs: &[PathBuf],
 ) -> Result<Vec<StoreSource>, String> {
     if !wal_dirs.is_empty() && wal_dirs.len() != data_dirs.len() {
-        return Err("give one --wal-dir for each --data-dir, in the same order, or none".into());
+        return Err(
+            "give one --wal-dir for each --data-dir, in the same order, or omit --wal-dir \
+                    entirely"
+                .into(),
+        );
     }
     let open = |(at, data_dir): (usize, &PathBuf)| {
         let store = data_dir.join("member/snap/db");
@@ -113,8 +117,8 @@ fn open_members(
         let wal = wal_dirs.get(at).cloned().unwrap_or_else(|| data_dir.join("member/wal"));
         StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
             RestoreError::WalUnusable { wal, why } => format!(
-                "cannot use the WAL in {}: {why}; leave this directory out, or restore {} with \
-                 --ignore-wal",
+                "cannot use the WAL in {}: {why}. Omit this member's --data-dir, or run \
+                 `snapshot restore` on the store file {} with --ignore-wal",
                 wal.display(),
                 store.display()
             ),
@@ -165,8 +169,9 @@ pub fn save(
     }
     if !missing.is_empty() {
         err += &format!(
-            "Error: {} was saved, but it is incomplete: it lacks {}. Add those members' directories with \
-             more --data-dir flags, or restore it with --allow-incomplete\n",
+            "Error: {} was saved, but it is incomplete: it lacks {}. To include the missing \
+             keyspaces, add a --data-dir for the members that host them. To restore this \
+             incomplete snapshot, pass --allow-incomplete\n",
             file.display(),
             MissingKeyspace::list(&missing)
         );

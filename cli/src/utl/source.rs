@@ -16,11 +16,10 @@ const LISTED_MAX: usize = 20;
 
 #[derive(Args, Default)]
 pub struct WalFlags {
-    /// For a store file (member/snap/db): WAL directory to replay (default: member/wal of the same
-    /// data directory)
+    /// When reading a store file (member/snap/db), replay the WAL from this directory (default: member/wal in the same data directory)
     #[arg(long, value_name = "DIR", conflicts_with = "ignore_wal")]
     source_wal_dir: Option<PathBuf>,
-    /// For a store file: do not replay the WAL, which omits the writes after the last checkpoint
+    /// When reading a store file (member/snap/db), do not replay the WAL. The result then lacks recent writes that are only in the WAL
     #[arg(long)]
     ignore_wal: bool,
 }
@@ -81,7 +80,10 @@ fn state(
     }
     if named.len() > LISTED_MAX {
         let more = named.len() - LISTED_MAX;
-        text += &format!("  and {more} more; `snapshot status --keyspaces` lists all\n");
+        text += &format!(
+            "  and {more} more; run `snapshot status --keyspaces` to list all \
+                          keyspaces\n"
+        );
     }
     text
 }

@@ -100,9 +100,10 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
             ));
         }
     }
-    let remedy = "the members were restored from different snapshots, or one started empty: stop \
-                  the one with the wrong data, move its data directory away, and restore it from \
-                  the same file and with the same flags as the others: docs/startup.md";
+    let remedy = "the members were restored from different snapshots, or one member started \
+                  empty. Stop the member with the wrong data and move its data directory away. \
+                  Then restore that member from the same snapshot, and with the same flags, as \
+                  the others. See docs/startup.md";
     let finding = |problem| {
         Finding::new("initial-state-mismatch", format!("initial state mismatch: {problem}"), remedy)
     };
@@ -116,8 +117,8 @@ fn reachability(told: &Told, has_leader: bool) -> Option<Finding> {
         Finding::new(
             "disconnected",
             format!("{endpoint} responds, but cannot reach a leader"),
-            "check that it and the other members can connect to each other's peer URLs; its log \
-             names the peers that it cannot reach",
+            "check that this member and the others can connect to each other's peer URLs. This \
+             member's log names the unreachable peers",
         )
     };
     let why = match &told.status {
@@ -144,28 +145,33 @@ fn reachability(told: &Told, has_leader: bool) -> Option<Finding> {
     } else if is_catching_up {
         Finding::new(
             "catching-up",
-            format!("{endpoint} is catching up, and serves no requests until it has"),
-            "catching up needs a quorum: start the other members (its /readyz shows what it waits \
-             for); if a majority is lost permanently: docs/recovery/majority.md",
+            format!(
+                "{endpoint} is catching up with the cluster, and serves no requests until it \
+                     is up to date"
+            ),
+            "start the other members, because a member needs a quorum to catch up. The member's \
+             /readyz page shows what it is waiting for. If a majority is lost permanently, see \
+             docs/recovery/majority.md",
         )
     } else if why.starts_with(SIGNING_IN) {
         Finding::new(
             "cannot-authenticate",
             format!("{endpoint} is running, but cannot authenticate users without a quorum"),
-            "start the other members; if a majority is lost permanently: docs/recovery/majority.md",
+            "start the other members. If a majority is lost permanently, see \
+             docs/recovery/majority.md",
         )
     } else if !told.metrics.is_empty() {
         Finding::new(
             "not-serving",
             format!("{endpoint} is running, but does not serve requests: {why}"),
-            "check its /readyz and the end of its log",
+            "check the member's /readyz page and the end of its log",
         )
     } else {
         Finding::new(
             "unreachable",
             format!("{endpoint} is unreachable: {why}"),
-            "check that its process is running and that this machine can connect to it, and read \
-             the end of its log",
+            "check that the member is running and reachable from this machine, and read the end \
+             of the member's log",
         )
     })
 }
@@ -183,7 +189,8 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
                 "{down} of {voters} voting members are unreachable: there is no quorum, so \
                      writes fail"
             ),
-            "start those members again; if they are lost permanently: docs/recovery/majority.md",
+            "restart the unreachable members. If they are lost permanently, see \
+             docs/recovery/majority.md",
         ));
     }
     let clusters: BTreeSet<u64> =
@@ -193,9 +200,9 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "several-clusters",
             format!("the endpoints belong to {} different clusters: {}", ids.len(), ids.join(", ")),
-            "check --endpoints; a member that was restored or bootstrapped with a different \
-             --initial-cluster forms its own cluster: move its data directory away and add it \
-             again",
+            "check --endpoints. A member forms its own cluster if it was restored or \
+             bootstrapped with a different --initial-cluster. In that case, move its data \
+             directory away and add the member again",
         ));
     }
     if lacks_leader && statuses(survey).next().is_some() {
@@ -211,7 +218,7 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "mixed-versions",
             format!("members run different versions: {}", Vec::from_iter(versions).join(", ")),
-            "this is expected during an upgrade; finish it soon",
+            "mixed versions are expected during an upgrade; finish the upgrade soon",
         ));
     }
     let mismatched: BTreeSet<u64> = survey.endpoints.iter().flat_map(mismatched_peers).collect();
@@ -222,14 +229,14 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "member-not-started",
             format!("member {:x} ({urls}) was added and never started", member.id),
-            "start it with the settings that `member add` printed, or remove it with `member \
-             remove`",
+            "start the member with the settings that `member add` printed, or run `member \
+             remove` to remove it",
         ));
     }
     if voters > 0 && voters.is_multiple_of(2) {
         found.push(Finding::new(
             "even-voters",
-            format!("{voters} voting members tolerate no more failures than {}", voters - 1),
+            format!("{voters} voting members tolerate no more failures than {} would", voters - 1),
             "add or remove a member, so that the number of voting members is odd",
         ));
     }
@@ -238,10 +245,10 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
 
 /// NOSPACE is raised for a full disk as well as for a quota, and the remedies differ.
 fn alarms(survey: &Survey) -> Vec<Finding> {
-    const QUOTA: &str = "delete keys (`du` shows the largest prefixes) or raise \
-                         --quota-backend-bytes, then run `compaction REVISION`, `defrag` and \
-                         `alarm disarm`";
-    const DISK: &str = "free space on the full disk; the alarm then clears by itself: \
+    const QUOTA: &str = "delete keys or raise --quota-backend-bytes. Then run the `quorate ctl` \
+                         commands `compaction REVISION`, `defrag` and `alarm disarm`. To find the \
+                         largest key prefixes, run `quorate ctl du`";
+    const DISK: &str = "free up space on the full disk; the alarm then clears by itself. See \
                         docs/disk-full.md";
     let mut found = Vec::new();
     let alarms: BTreeSet<(u64, &str)> = survey.endpoints.iter().flat_map(Told::alarms).collect();
@@ -256,7 +263,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
                 format!(
                     "member {id:x} holds different data than the other members ({alarm} alarm)"
                 ),
-                "replace it: run `member remove`, empty its data directory, and run `member add`",
+                "replace the member: run `member remove`, empty its data directory, and run \
+                 `member add`",
             ),
             Some(true) => Finding::new("alarm-nospace", nospace(" because its disk is full"), DISK),
             Some(false) => {
@@ -265,8 +273,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
             None => Finding::new(
                 "alarm-nospace",
                 nospace(""),
-                "its status is not available, so check both its free disk space and its quota: \
-                 docs/disk-full.md",
+                "the cause is unknown because the member did not report its status. Check both \
+                 its free disk space and its quota. See docs/disk-full.md",
             ),
         });
     }
@@ -278,14 +286,20 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
     let alarmed: BTreeSet<String> =
         survey.endpoints.iter().flat_map(|told| told.metrics.lines().filter_map(alarmed)).collect();
     let for_nospace = match survey.endpoints.iter().any(|told| full_disk(told).is_some()) {
-        true => "free space on the full disk first",
-        false => "delete keys and compact, or raise its quota with `keyspace quota`",
+        true => "free up space on the full disk first",
+        false => {
+            "delete keys and compact the history, or run `keyspace quota` to raise the \
+                  keyspace's quota"
+        }
     };
     found.extend(alarmed.into_iter().map(|keyspace| {
         Finding::new(
             "keyspace-alarm",
             format!("keyspace {keyspace} has an active alarm"),
-            format!("`--keyspace={keyspace} alarm list` shows it; for NOSPACE, {for_nospace}"),
+            format!(
+                "run `quorate ctl --keyspace={keyspace} alarm list` to see the alarm. If it \
+                     is NOSPACE, {for_nospace}"
+            ),
         )
     }));
     found
@@ -317,7 +331,8 @@ fn resources(survey: &Survey) -> Vec<Finding> {
             found.push(Finding::new(
                 "lagging",
                 format!("{endpoint} is {behind} Raft entries behind"),
-                "check whether its disk, CPU or network is slower than those of the other members",
+                "check whether this member's disk, CPU or network is slower than those of the \
+                 other members",
             ));
         }
         if let Some(p99) = told.p99("etcd_disk_wal_fsync_duration_seconds", None)

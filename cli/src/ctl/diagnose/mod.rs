@@ -25,8 +25,7 @@ const ELECTION_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 pub struct Diagnose {
-    /// Also write the findings, statuses and metrics to a gzip file for a bug report; it contains
-    /// no keys, values or passwords
+    /// Also write the findings and each member's status and metrics to this gzip file, for a bug report. The file contains no keys, values or passwords
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 }
@@ -48,7 +47,8 @@ impl Diagnose {
             found.push(Finding::new(
                 "mixed-releases",
                 "members run different releases",
-                "this is expected during an upgrade; finish it or roll back: docs/upgrade.md",
+                "mixed releases are expected during an upgrade; finish the upgrade or roll it \
+                 back. See docs/upgrade.md",
             ));
         }
         let mut notes = Vec::from_iter(versions.as_ref().map(|status| {
@@ -58,7 +58,8 @@ impl Diagnose {
             survey.endpoints.iter().filter(|it| it.status.is_ok() && it.metrics.is_empty());
         notes.extend(unchecked.map(|told| {
             format!(
-                "{} serves no /metrics, so its disk latency and keyspace alarms were not checked.",
+                "{} does not serve /metrics, so its disk latency and keyspace alarms were not \
+                 checked.",
                 told.endpoint
             )
         }));

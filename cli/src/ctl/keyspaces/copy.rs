@@ -36,19 +36,16 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct New {
     /// Name of the new keyspace
     name: String,
-    /// Copy the keys as of this revision (default: the latest); users and leases are not rolled
-    /// back
+    /// Copy the keys as of this revision (default: the latest). Users and leases are always copied in their latest state
     #[arg(long, value_parser = value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Add this number to the revision and compact the history, so that clients that saw later
-    /// revisions (such as Kubernetes) list again
+    /// Add this number to the new keyspace's revision and compact its history. This forces clients that have seen later revisions, such as Kubernetes, to reload their caches
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
-    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: the
-    /// source's)
+    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: same as the source keyspace)
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     quota: Option<u64>,
-    /// Number of replicas; 0 keeps one on every member (default: the source's)
+    /// Number of replicas; 0 means a replica on every member (default: same as the source keyspace)
     #[arg(long = "replicas", alias = "copies", value_name = "N")]
     copies: Option<u64>,
 }
@@ -58,14 +55,12 @@ pub struct New {
 pub struct Origin {
     /// A snapshot, a copy of a member's store file, or the location of a continuous backup
     file: PathBuf,
-    /// Keyspace to read from the backup (default: NAME for a continuous backup, `default` for a
-    /// file). Required if the file has a keyspace called NAME
+    /// Keyspace to read from the backup. A continuous backup defaults to the keyspace called NAME, and a file defaults to the default keyspace. This flag is required if the file contains a keyspace called NAME
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// Continuous backup: if the keyspace's backup ends before the requested time, restore its last
-    /// state
+    /// For a continuous backup: if the keyspace was not backed up as far as the requested time, restore its last backed-up state
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -162,8 +157,9 @@ impl New {
             || source.keyspaces()?.iter().skip(1).any(|it| it.info.name == *name);
         if from.is_none() && has_namesake {
             return Err(format!(
-                "{} is a backup of a cluster that has a keyspace {name}: pass --from={name} to restore \
-                 that, or --from=default to fill {name} with the default keyspace",
+                "{} is a backup of a cluster that has a keyspace {name}: pass --from={name} to \
+                 restore that keyspace, or --from=default to restore the backup's default \
+                 keyspace as {name}",
                 file.display()
             )
             .into());
@@ -176,7 +172,7 @@ impl New {
         let Some(keyspace) = found else {
             let missing = source.missing()?.into_iter().find(|keyspace| keyspace.name == from);
             let why = missing.map_or(
-                "`snapshot status --keyspaces` lists the keyspaces in the file".into(),
+                "run `snapshot status --keyspaces` to list the keyspaces in the file".into(),
                 |it| it.reason,
             );
             return Err(format!("{} has no keyspace {from}: {why}", file.display()).into());
@@ -261,7 +257,7 @@ impl New {
             Err(mut failure) => {
                 if give_up(ctl, &made).await.is_err() {
                     failure.text += &format!(
-                        "; a partial keyspace may remain: check `keyspace list {}`",
+                        "; a partial keyspace may remain: run `keyspace list {}` to check",
                         made.name
                     );
                 }

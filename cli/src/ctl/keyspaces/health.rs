@@ -46,8 +46,8 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
-            "Warning: the default keyspace has no quorum that this member can reach: the \
-                   list may not show recently created, changed or deleted keyspaces"
+            "Warning: the default keyspace has no quorum that this member can reach, so the list \
+             of keyspaces may be out of date"
         );
     }
     for (problem, _) in Unhealthy::from_status(status).findings() {
@@ -189,27 +189,28 @@ impl Cause {
 fn remedy(state: State, cause: &Cause) -> &'static str {
     match (state, cause) {
         (State::NoReplicas, _) => {
-            "requests fail: bring back a majority of the members that host it (`keyspace \
-             placement`); if they are lost, `keyspace delete NAME --now` and `keyspace restore` \
-             from a backup: docs/placement.md"
+            "requests to the keyspace fail. Run `keyspace placement` to see which members host \
+             it, and bring a majority of them back. If those members are lost, run `keyspace \
+             delete NAME --now`, then `keyspace restore` with a backup. See docs/placement.md"
         }
         (State::NoQuorum, _) => {
-            "writes and linearizable reads fail: bring back the members that host it (`keyspace \
-             placement`); if they are lost, restore it from a surviving replica or a backup: \
-             docs/placement.md"
+            "writes and linearizable reads fail. Run `keyspace placement` to see which members \
+             host the keyspace, and bring them back. If those members are lost, restore the \
+             keyspace from a surviving replica or a backup. See docs/placement.md"
         }
         (State::NoLeader, _) => {
-            "writes and linearizable reads fail: its members must reach each other at their peer \
-             URLs, and an interrupted replica move needs its target member running (`keyspace \
-             placement`)"
+            "writes and linearizable reads fail. Check that the members that host the keyspace \
+             can reach each other's peer URLs. Run `keyspace placement` to see whether a replica \
+             is being moved; if so, make sure that the destination member is running"
         }
         (_, Cause::Known { unreachable, .. }) if unreachable.is_empty() => {
-            "it still serves; if no move is under way (`keyspace placement`), add a member that \
-             can take a replica, or lower the replication factor: `keyspace place NAME \
-             --replicas=N`"
+            "the keyspace still serves requests. Run `keyspace placement` to see whether a \
+             replica is being moved. If not, add a member to host the missing replica, or run \
+             `keyspace place NAME --replicas=N` to lower the replication factor"
         }
         _ => {
-            "it still serves, but tolerates fewer failures: bring the unreachable members back, or replace them"
+            "the keyspace still serves requests, but tolerates fewer failures. Bring the \
+             unreachable members back, or replace them"
         }
     }
 }

@@ -33,7 +33,7 @@ pub enum Keyspace {
         /// quota applies
         #[arg(long, default_value = "0", value_name = "SIZE", value_parser = bytes)]
         quota: u64,
-        /// Number of replicas; 0 keeps one on every member, which cannot be changed later
+        /// Number of replicas; 0 means a replica on every member. A keyspace created with 0 cannot be given a replica count later
         #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
         copies: u64,
         /// Enable authentication in the new keyspace, and print its root user's generated
@@ -46,8 +46,7 @@ pub enum Keyspace {
         /// Show only this keyspace
         name: Option<String>,
     },
-    /// Set a keyspace's storage quota; a full keyspace accepts writes again a few seconds after it
-    /// is raised
+    /// Set a keyspace's storage quota. A full keyspace accepts writes again a few seconds after its quota is raised
     Quota {
         /// Keyspace name
         name: String,
@@ -69,20 +68,17 @@ pub enum Keyspace {
         /// Maximum number of watchers on each member
         #[arg(long)]
         watchers: Option<u64>,
-        /// Request rate limit on each member; excess requests wait up to a second, and are rejected
-        /// beyond that
+        /// Maximum requests per second on each member. Excess requests are delayed, or rejected if the delay would exceed one second
         #[arg(long)]
         requests_per_second: Option<u64>,
-        /// Rate limit on the bytes that each member writes and sends, such as 20MB
+        /// Maximum bytes per second that each member writes and sends for this keyspace, such as 20MB
         #[arg(long, value_name = "SIZE", value_parser = bytes)]
         bytes_per_second: Option<u64>,
-        /// History kept by automatic compaction, such as 1h or 1000revisions; `all` disables
-        /// automatic compaction, and 0 uses the members' --auto-compaction-retention
+        /// How much key history automatic compaction keeps, such as 1h or 1000revisions. `all` disables automatic compaction, and 0 uses the members' --auto-compaction-retention
         #[arg(long, value_parser = history)]
         history: Option<History>,
     },
-    /// Save one keyspace as a snapshot that etcd can also restore; needs no credentials for that
-    /// keyspace
+    /// Save one keyspace as a snapshot that etcd can also restore. You do not need the credentials of the exported keyspace
     Export {
         /// Keyspace name
         name: String,
@@ -105,7 +101,7 @@ pub enum Keyspace {
         #[command(flatten)]
         new: copy::New,
     },
-    /// Stop serving a keyspace but keep its data; this also cancels a pending deletion
+    /// Stop serving a keyspace but keep its data. If the keyspace is scheduled for deletion, the deletion is canceled
     Suspend {
         /// Keyspace name
         name: String,
@@ -119,7 +115,7 @@ pub enum Keyspace {
     Delete {
         /// Keyspace name
         name: String,
-        /// Delete it permanently at once; this cannot be undone
+        /// Delete the keyspace immediately instead of after 24 hours; this cannot be undone
         #[arg(long)]
         now: bool,
     },
@@ -188,7 +184,8 @@ impl Keyspace {
                 if *owner && client.list(list).await.is_ok() {
                     return Err(format!(
                         "keyspace {name} already exists: --enable-auth applies only to a new \
-                         keyspace; use `--keyspace={name} auth enable`"
+                         keyspace. To enable authentication, run `quorate ctl --keyspace={name} \
+                         auth enable`"
                     )
                     .into());
                 }
@@ -287,7 +284,8 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> D
         let reply = pb::KeyspaceListResponse { keyspaces };
         tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
         eprintln!(
-            "Warning: the list is partial: it has only the names and states of unhealthy keyspaces, from /metrics"
+            "Warning: the list is partial: it was read from /metrics, and shows only the names \
+             and states of unhealthy keyspaces"
         );
     }
     Err(failure)
@@ -324,8 +322,8 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
     match endpoints.is_empty() {
         // Clients that are not ours would end in the default keyspace.
         true => say!(
-            "# No host name selects this keyspace (see --keyspace-domain): use quorate \
-                      ctl with --endpoints"
+            "# No host name selects this keyspace (see the server flag --keyspace-domain). To \
+             connect, use quorate ctl with --endpoints"
         ),
         false => say!("ETCDCTL_ENDPOINTS={}", endpoints.into_iter().collect::<Vec<_>>().join(",")),
     }
@@ -334,8 +332,8 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
     let status = AuthClient::new(ctl.member().await?).auth_status(AuthStatusRequest {}).await;
     if status.is_ok_and(|status| !status.get_ref().enabled) {
         eprintln!(
-            "Warning: authentication is disabled in the default keyspace: any client that \
-                   reaches it can export and delete {name}"
+            "Warning: authentication is disabled in the default keyspace: any client that can \
+             connect to the default keyspace can export and delete keyspace {name}"
         );
     }
     Ok(())

@@ -22,10 +22,9 @@ pub enum Places {
         /// Show only this keyspace
         name: Option<String>,
     },
-    /// Change a keyspace's number of replicas or pin them to members, and wait until they have
-    /// moved
+    /// Change a keyspace's number of replicas, or pin its replicas to specific members. Waits until the replicas have moved
     Place {
-        /// Keyspace name; it must have been created with --replicas
+        /// Name of a keyspace that was created with --replicas
         name: String,
         /// Number of replicas; the cluster chooses the members
         #[arg(long = "replicas", alias = "copies", value_name = "N")]
@@ -44,12 +43,11 @@ pub enum Places {
         /// Zone name, such as a rack or an availability zone
         zone: String,
     },
-    /// Move leaders, and the replicas of keyspaces created with --replicas, off a member; waits
-    /// until the replicas have moved
+    /// Move keyspace leaders and replicas off a member, and wait until the replicas have moved. Replicas move only for keyspaces that were created with --replicas
     Drain {
         /// Member name or ID
         member: String,
-        /// Allow replicas and leaders on the member again
+        /// Undo a drain: allow the member to host replicas and leaders again
         #[arg(long)]
         undo: bool,
     },
@@ -106,7 +104,8 @@ impl Cluster {
         match self.told.sites.iter().filter(is_meant).collect::<Vec<_>>()[..] {
             [site] => Ok(site),
             [] => Err(format!(
-                "there is no member {member}: `keyspace members` lists their names and IDs"
+                "there is no member {member}: run `keyspace members` to list the member names \
+                 and IDs"
             )),
             _ => Err(format!("several members are named {member}: use the member ID")),
         }
@@ -162,9 +161,10 @@ impl Cluster {
         if self.told.moving > 0 {
             *moved = Instant::now();
         }
-        let why = "no replica has moved for 15 seconds: no member can take the replicas, or too \
-                   few of the current hosts are reachable (see `keyspace members`). The change \
-                   stays in effect, and is carried out when that becomes possible";
+        let why = "no replica has moved for 15 seconds. Either no member can take the replicas, \
+                   or too few of their current hosts are reachable; run `keyspace members` to \
+                   check. You do not need to repeat this command: the replicas will move as soon \
+                   as they can";
         if moved.elapsed() > PATIENCE { Err(why.to_string().into()) } else { Ok(()) }
     }
 

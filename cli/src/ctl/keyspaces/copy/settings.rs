@@ -64,7 +64,8 @@ impl Settings {
         if voters < self.replicas {
             eprintln!(
                 "Warning: the source has {0} replicas, but this cluster has only {voters} voting \
-                 members; after adding members, run `keyspace place {name} --replicas={0}`",
+                 members. To get {0} replicas, add members and then run `keyspace place {name} \
+                 --replicas={0}`",
                 self.replicas
             );
         }
