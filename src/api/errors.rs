@@ -129,7 +129,8 @@ impl From<ApiError> for Status {
                 let remedy = match held_back_by.as_str() {
                     "" => "which all members support: run \"quorate ctl upgrade finalize\"".into(),
                     members => format!(
-                        "which is held back by {members}: upgrade, start or remove each of these members"
+                        "but the upgrade to that version is held back by {members}. Upgrade, \
+                         start or remove each of these members"
                     ),
                 };
                 Status::new(code, format!("{text}: this request needs version {needed}, {remedy}"))

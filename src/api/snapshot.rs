@@ -129,8 +129,9 @@ async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::SnapshotResponse, Re
     let growth_bytes = node.spare_bytes().saturating_sub(rest.spare_bytes);
     if growth_bytes > GROWTH_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
-            "quorate: snapshot aborted because the client read it too slowly: the store grew by \
-             {} MB during the download; retry over a faster connection or with fewer writes",
+            "quorate: snapshot aborted because the client read it too slowly, and the store grew \
+             by {} MB during the download. Retry over a faster connection, or when the cluster \
+             receives fewer writes",
             growth_bytes >> 20
         )));
     }

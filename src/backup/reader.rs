@@ -410,8 +410,9 @@ impl RestoreSource for Snapshot {
         let mut warnings = manifest.warnings();
         warnings.extend(self.etcd_wal.as_ref().map(|dir| {
             format!(
-                "etcd's WAL in {} is not replayed: if etcd crashed, its last writes are missing; \
-                 start etcd on the directory and stop it with SIGTERM to include them",
+                "etcd's WAL in {} is not replayed, so the last writes are missing if etcd \
+                 crashed. To include those writes, start etcd on the data directory, stop etcd \
+                 with SIGTERM, and try again",
                 dir.display()
             )
         }));
@@ -420,8 +421,9 @@ impl RestoreSource for Snapshot {
         if self.sum.is_there && !has_time && manifest.is_empty() && self.rows("cluster")?.is_empty()
         {
             warnings.push(
-                "this snapshot is from an earlier release of Quorate, which left out keyspaces that \
-                 were placed on other members; if the cluster had any, restore them from their exports"
+                "this snapshot is from an earlier release of Quorate, whose snapshots left out \
+                 keyspaces that were placed on other members. If the cluster had such keyspaces, \
+                 restore each one from its own export"
                     .to_string(),
             );
         }

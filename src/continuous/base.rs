@@ -114,14 +114,17 @@ impl Location {
         let mut file = SnapshotFile::create(&scratch)?;
         self.download(name, &mut |bytes| file.append(bytes)).await?;
         if !file.has_right_checksum() {
-            return Err(Error::damaged(name, "its SHA-256 checksum does not match"));
+            return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
         let revisions = open(&scratch).and_then(|snapshot| {
             // Format 1 named a base after its newest version, even if a compaction was newer.
             Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
         });
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {
-            return Err(Error::damaged(name, "its revision does not match its name"));
+            return Err(Error::damaged(
+                name,
+                "the snapshot's revision does not match the object name",
+            ));
         }
         Ok(scratch)
     }

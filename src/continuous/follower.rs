@@ -448,7 +448,11 @@ impl Follower<'_> {
             .and_then(|it| Ok((it.keyspace_meta(GroupId::ROOT)?, base::newest_put(&it)?)))
             .map_err(Error::from)?;
         if meta.revision < recorded {
-            return Err(Stop::Failed("the member sent an outdated snapshot".to_string()));
+            return Err(Stop::Failed(
+                "the member sent an outdated snapshot: its revision is lower than the revision \
+                 that the backup has already recorded"
+                    .to_string(),
+            ));
         }
         let base = Base { sequence, revision: meta.revision, time_ms, chain };
         let name = Name::Base { keyspace: self.id, base }.within(&history);

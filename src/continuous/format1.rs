@@ -54,7 +54,10 @@ impl Object {
         let changes = Changes::decode(&location.read(&name).await?);
         let changes = changes.map_err(|error| Error::damaged(&name, error))?;
         if !changes.changes.iter().map(|change| change.revision).eq(self.first..=self.last) {
-            return Err(Error::damaged(&name, "its revisions do not match its name"));
+            return Err(Error::damaged(
+                &name,
+                "the revisions in the object do not match the object name",
+            ));
         }
         Ok(changes)
     }

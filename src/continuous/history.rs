@@ -196,7 +196,7 @@ impl History {
         if segment.name != Name::Segment(name).file()
             || segment.checkpoint.is_some() != name.has_checkpoint
         {
-            return Err(Error::damaged(&object, "its content does not match its name"));
+            return Err(Error::damaged(&object, "the object's content does not match its name"));
         }
         Ok(segment)
     }

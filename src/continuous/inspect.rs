@@ -232,9 +232,9 @@ async fn check_segments(
             for record in &segment.records {
                 match &record.entry {
                     Some(Entry::Change(change)) => {
-                        change
-                            .versions()
-                            .ok_or_else(|| damaged("it contains an invalid change record"))?;
+                        change.versions().ok_or_else(|| {
+                            damaged("the object contains an invalid change record")
+                        })?;
                         let ranges = stored.entry((record.keyspace, change.chain)).or_default();
                         match ranges.last_mut() {
                             Some((_, last)) if *last + 1 == change.revision => *last += 1,
@@ -242,7 +242,7 @@ async fn check_segments(
                         }
                     }
                     Some(Entry::Users(users)) if users.decode_rows().is_none() => {
-                        return Err(damaged("it contains invalid user records"));
+                        return Err(damaged("the object contains invalid user records"));
                     }
                     _ => {}
                 }

@@ -114,8 +114,11 @@ impl Journal {
     ) -> Journal {
         state.keyspaces.entry(DEFAULT).or_default().settings.name = DEFAULT_KEYSPACE.to_string();
         for keyspace in state.keyspaces.values_mut() {
-            let reason =
-                if keyspace.base.is_some() { NOT_RUNNING } else { "it has no base snapshot yet" };
+            let reason = if keyspace.base.is_some() {
+                NOT_RUNNING
+            } else {
+                "the keyspace has no base snapshot yet"
+            };
             keyspace.stall.get_or_insert(Stall { since_ms: until_ms, reason: reason.to_string() });
         }
         Journal {
@@ -196,7 +199,7 @@ impl Journal {
                 let new = Liveness { probed: listed_before, confirmed_ms, ..Liveness::default() };
                 self.liveness.insert(id, new);
                 if !was_covered {
-                    let reason = "it has no base snapshot yet".to_string();
+                    let reason = "the keyspace has no base snapshot yet".to_string();
                     self.record(id, Entry::Stalled(Stall { since_ms: 0, reason }), now);
                 }
             }
@@ -293,7 +296,10 @@ impl Journal {
             }
             (Some(_), _) => return,
             (None, problem) => {
-                let reason = problem.as_deref().unwrap_or("it did not respond in time").to_string();
+                let reason = problem
+                    .as_deref()
+                    .unwrap_or("the keyspace did not respond in time")
+                    .to_string();
                 let name = &keyspace.settings.name;
                 self.messages
                     .push(format!("keyspace {name} is not covered by the backup: {reason}"));

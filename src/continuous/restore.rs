@@ -87,7 +87,11 @@ pub(super) async fn choose_history(
             return Ok(history);
         }
         Some(_) => {
-            format!("the backup contains {} histories; choose one with --history:", all.len())
+            format!(
+                "the backup contains {} histories (separate timelines of cluster data); choose \
+                 one with --history:",
+                all.len()
+            )
         }
         None => "no backup matches the requested cluster or history; the available histories are:"
             .to_string(),
@@ -140,16 +144,17 @@ pub(super) async fn prepare_in(
     let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
     if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
         prepared.report.warnings.push(format!(
-            "an earlier release has since backed up the default keyspace to revision \
-             {in_format1}; use --to-revision {in_format1} to restore that state"
+            "the backup also holds a later state of the default keyspace, at revision \
+             {in_format1}, that was written by an earlier release of Quorate. To restore that \
+             state, use --to-revision {in_format1}"
         ));
     }
     if selection.history.is_none() && selection.cluster_id.is_some() {
         let mut others = histories(location).await?;
         others.retain(|it| it.cluster_id() == history.cluster_id() && it.name != history.name);
         if others.iter().any(History::has_base) {
-            let warning = "the backup also has older histories of this cluster; use --history to \
-                           select one";
+            let warning = "the backup also has older histories (separate timelines) of this \
+                           cluster; to restore from one of them, select it with --history";
             prepared.report.warnings.push(warning.to_string());
         }
     }
@@ -242,7 +247,10 @@ async fn not_found(
         let stored = state.keyspaces.values().filter(|it| it.base.is_some());
         let names: Vec<&str> = stored.map(|it| &*it.settings.name).collect();
         return Ok(Error::Refused(match names.is_empty() {
-            true => format!("history {} has no base snapshot yet", history.name),
+            true => format!(
+                "backup history {} has no base snapshot yet, so there is nothing to restore",
+                history.name
+            ),
             false => format!("the backup has no keyspace {name}; it has {}", names.join(", ")),
         }));
     };
@@ -260,10 +268,13 @@ async fn not_found(
         }
         Target::Revision(revision) => format!(
             "revision {revision} is not in the backup: it is older than the oldest snapshot, or \
-             was compacted before it could be backed up; run `quorate utl backup list` to see \
+             was compacted before it could be backed up. Run `quorate utl backup list` to see \
              what can be restored"
         ),
-        Target::Latest => format!("history {} has no base snapshot yet", history.name),
+        Target::Latest => format!(
+            "backup history {} has no base snapshot yet, so there is nothing to restore",
+            history.name
+        ),
     }))
 }
 
@@ -300,8 +311,8 @@ fn shortcomings(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
         };
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
-            "keyspace {name} is not covered; its last stored state is from {since} (revision \
-             {revision}): {}",
+            "keyspace {name} is not covered; its last state stored in the backup is from {since} \
+             (revision {revision}): {}",
             stall.reason
         );
         found.push((text, needs_consent));
@@ -472,7 +483,7 @@ pub(super) async fn download_format1(
                 let new = new.ok_or_else(|| {
                     Error::damaged(
                         &object.within(history),
-                        "it contains an invalid key-value record",
+                        "the object contains an invalid key-value record",
                     )
                 })?;
                 part.extents.push(spool.append(new)?);
@@ -488,13 +499,14 @@ pub(super) async fn download_format1(
         } else if matches!(selection.target, Target::Revision(it) if only.is_some() && it != base_revision)
         {
             return Err(Error::Refused(format!(
-                "this backup is in format 1, so keyspace {name} can be restored only to the \
-                 revision of a snapshot"
+                "this backup uses the older backup format 1, so keyspace {name} can be restored \
+                 only to a revision at which a snapshot was taken"
             )));
         } else {
             report.warnings.push(format!(
-                "keyspace {name} is restored from the snapshot of {} (revision {base_revision}): \
-                 backup format 1 does not record its later changes",
+                "keyspace {name} is restored from the snapshot taken at {} (revision \
+                 {base_revision}). Later changes to the keyspace are missing, because the older \
+                 backup format 1 does not record them",
                 format_time(time_ms)
             ));
         }
@@ -514,9 +526,9 @@ pub(super) async fn download_format1(
         )));
     }
     report.warnings.push(
-        "this state is stored in backup format 1, which does not record keyspaces created after \
-         the snapshot or placed on other members, replica counts, or the times when the backup \
-         process was down"
+        "this state is stored in the older backup format 1, so the restore may be incomplete. \
+         Format 1 does not record keyspaces created after the snapshot, keyspaces placed on other \
+         members, replica counts, or the times when the backup process was down"
             .to_string(),
     );
     Ok(Prepared { report, parts, spool })

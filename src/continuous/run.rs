@@ -119,7 +119,7 @@ pub async fn run(
     let written = until(&*shared.clock, shared.clock.now() + FLUSH_TIMEOUT, shared.flush()).await;
     let written = written.unwrap_or_else(|| {
         Err(Error::Store(format!(
-            "the final changes could not be written within {FLUSH_TIMEOUT:?}"
+            "the last changes could not be written to the backup within {FLUSH_TIMEOUT:?}"
         )))
     });
     if shared.options.once && written.is_ok() && followed.is_ok() {
@@ -400,7 +400,8 @@ impl Shared {
             match self.stored_state(&mut history).await {
                 Ok(state) => stored = Some((history, state)),
                 Err(Error::Damaged(why)) => self.log(&format!(
-                    "warning: cannot continue the existing history, so a new one is started: {why}"
+                    "warning: cannot continue the existing history of the backup, so a new \
+                     history is started: {why}"
                 )),
                 Err(error) => return Err(error),
             }

@@ -549,7 +549,7 @@ impl GroupState {
         let leaves = change.changes.is_empty();
         let verdict = match (root, decode_context(&change.context)) {
             (Some(_), None) if !change.context.is_empty() => {
-                return Err(self.unknown_entry(entry, "it is an unknown membership change"));
+                return Err(self.unknown_entry(entry, "the entry is an unknown membership change"));
             }
             (Some(place), None) if leaves => {
                 if let Some(conf) = &next {

@@ -357,7 +357,8 @@ impl RootState {
         if version > ClusterVersion::LATEST {
             let latest = ClusterVersion::LATEST;
             let cause = format!(
-                "it sets cluster version {version}, but this release supports only up to {latest}"
+                "the entry sets cluster version {version}, but this release supports only up to \
+                 {latest}"
             );
             return Err(StorageError::UnknownEntry { group: GroupId::ROOT, index: at, cause });
         }

@@ -128,28 +128,28 @@ pub enum BootError {
     OtherMember { path: PathBuf, expected: NodeId, found: NodeId },
     /// The log and the store are not of one data directory.
     #[error(
-        "the store (directory ID {store}) and the WAL (directory ID {wal}) come from different \
-         data directories; check --data-dir and --wal-dir"
+        "the store and the WAL come from different data directories (their directory IDs are \
+         {store} and {wal}); check --data-dir and --wal-dir"
     )]
     Mixed { store: Incarnation, wal: Incarnation },
     /// Between what the store holds and where the log begins, entries are missing.
     #[error(
-        "log entries are missing in Raft group {group}: the store ends at index {applied}, but \
-         the WAL begins after index {log_start}; {}",
+        "log entries are missing in Raft group {group} (one keyspace's log): the store ends at \
+         index {applied}, but the WAL begins after index {log_start}. To recover, {}",
         REMEDY
     )]
     Gap { group: GroupId, applied: LogIndex, log_start: LogIndex },
     /// The log ends before, or disagrees with, what the store has applied.
     #[error(
-        "the WAL has lost entries of Raft group {group}: the store has applied index {applied}, \
-         but the WAL ends at index {log_last}; {}",
+        "the WAL has lost entries of Raft group {group} (one keyspace's log): the store has \
+         applied index {applied}, but the WAL ends at index {log_last}. To recover, {}",
         REMEDY
     )]
     LogLost { group: GroupId, applied: LogIndex, log_last: LogIndex },
     /// The store holds data and there is no log beside it.
     #[error(
-        "the store exists, but there is no WAL in {path}, or it is empty: correct --wal-dir or \
-         mount the WAL's volume; if the WAL is lost, {}",
+        "the store exists, but there is no WAL in {path}, or the WAL is empty. Correct --wal-dir \
+         or mount the WAL's volume. If the WAL is lost, {}",
         REMEDY
     )]
     LogMissing { path: PathBuf },
@@ -165,13 +165,16 @@ pub enum BootError {
     /// There is a log, and a store whose checkpoints are all lost but the empty one it was born
     /// with.
     #[error(
-        "{path}: a WAL exists, but the store has no checkpoint because its newest meta page is \
-         lost; {}",
+        "{path}: a WAL exists, but the store has no checkpoint to start from, because the store \
+         file's newest meta page (header) is lost. To recover, {}",
         REMEDY
     )]
     StoreEmpty { path: PathBuf },
     /// The store knows a group and the log does not.
-    #[error("Raft group {group} is in the store but missing from the WAL; {}", REMEDY)]
+    #[error(
+        "a keyspace (Raft group {group}) is in the store but missing from the WAL. To recover, {}",
+        REMEDY
+    )]
     GroupMissing { group: GroupId },
 }
 
@@ -442,8 +445,9 @@ impl Recovery {
                 file = %tail.path.display(),
                 offset = tail.offset,
                 bytes = tail.bytes,
-                "discarding an invalid tail of the WAL; this is expected after a power failure, \
-                 but otherwise means that the disk damaged writes that may have been acknowledged"
+                "discarding an invalid tail of the WAL. After a power failure this is expected \
+                 and no acknowledged write is lost. Otherwise check the disk, which may have \
+                 damaged acknowledged writes"
             );
         }
         let mut wal = wal.open()?;

@@ -80,13 +80,17 @@ impl fmt::Display for DiskReport {
         }
         if self.checkpoint_lacks_bytes > 0 {
             let bytes = self.checkpoint_lacks_bytes;
-            write!(f, "a checkpoint is held back until {bytes} more bytes are free; ")?;
+            write!(
+                f,
+                "the next checkpoint of the store is held back until {bytes} more bytes are free; "
+            )?;
         }
         match self.is_left_behind {
-            true => write!(f, "it has stopped replicating. Free space on that disk"),
+            true => write!(f, "the member has stopped replicating. Free space on that disk"),
             false => write!(
                 f,
-                "it refuses writes that add data. Free space on that disk, or delete keys, compact and defragment"
+                "the member refuses writes that add data. Free space on that disk, or delete \
+                 keys, compact and defragment"
             ),
         }
     }

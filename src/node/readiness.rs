@@ -72,7 +72,8 @@ impl fmt::Display for CatchingUp {
         let waits = match self.has_leader {
             true => "it is applying the leader's log",
             false => {
-                "it has no leader; start a quorum of members, and check the log for refused peers"
+                "it has no leader. Start a quorum of members, and check the log for refused peer \
+                 connections"
             }
         };
         write!(
@@ -265,7 +266,7 @@ fn report(shared: &Shared) -> bool {
         count = pending.len(),
         keyspaces = names.join(", "),
         reason = %shared.describe(group, cause),
-        "keyspaces are not served until they have caught up"
+        "keyspaces are not served until they have caught up with the rest of the cluster"
     );
     true
 }

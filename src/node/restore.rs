@@ -105,15 +105,19 @@ pub enum RestoreError {
     #[error("member {node} is not in the new cluster; check --name and --initial-cluster")]
     NotAMember { node: NodeId },
     /// A running member has the source open: what is read now does not belong together.
-    #[error("{path} is in use by a running member: stop it, or use \"etcdctl snapshot save\"")]
+    #[error(
+        "{path} is in use by a running member: stop the member, or take a snapshot with \"etcdctl \
+         snapshot save\""
+    )]
     SourceInUse { path: PathBuf },
     /// The file is nothing that a cluster can be restored from.
     #[error("{path} is not an etcd or Quorate snapshot")]
     NoSnapshot { path: PathBuf },
     /// The snapshot has no sum to compare it with: a bare copy, or one that was cut.
     #[error(
-        "snapshot missing hash but --skip-hash-check=false: {path} is truncated or was copied \
-         from a data directory; pass --skip-hash-check only if it was copied"
+        "snapshot missing hash but --skip-hash-check=false: {path} has no checksum at its end. If \
+         you copied the file from a data directory, pass --skip-hash-check. Otherwise the file is \
+         truncated; use another snapshot"
     )]
     NoSum { path: PathBuf },
     /// The snapshot is not what was saved.
@@ -130,15 +134,15 @@ pub enum RestoreError {
     SourceDamaged { file: String, offset: u64, what: String },
     /// The source lacks keyspaces of its cluster, and the caller has not accepted that.
     #[error(
-        "the backup is incomplete: it lacks {}; use a complete one, or pass --allow-incomplete to \
-         restore the other keyspaces",
+        "the backup is incomplete: it lacks {}. Use a complete backup, or pass --allow-incomplete \
+         to restore the other keyspaces",
         MissingKeyspace::list(missing)
     )]
     Incomplete { missing: Vec<MissingKeyspace> },
     /// The WAL that was found or named cannot be replayed onto the store file.
     #[error(
-        "cannot use the WAL in {wal}: {why}; copy the files again, or pass --ignore-wal to use the \
-         store file's last checkpoint alone"
+        "cannot use the WAL in {wal}: {why}. Copy the store file and the WAL again, or pass \
+         --ignore-wal to restore without the writes made after the store file's last checkpoint"
     )]
     WalUnusable { wal: PathBuf, why: String },
 }

@@ -151,7 +151,11 @@ pub async fn close(running: &Running, clock: &dyn Clock) -> Ended {
     if let (Ended::Asked, Some(marker)) = (&ended, &running.marker)
         && let Err(error) = marker.write(&*shared.io.disk, &running.final_positions())
     {
-        tracing::warn!(%error, "cannot record the clean shutdown; the next start needs a quorum");
+        tracing::warn!(
+            %error,
+            "cannot record the clean shutdown. No data is lost, but after the next start this \
+             member must reach a quorum before it serves clients"
+        );
     }
     ended
 }

@@ -303,8 +303,8 @@ impl Streams {
                     tracing::error!(
                         "remote-peer-id" = %peer,
                         "local-member-id" = %self.node,
-                        "this member's data directory is not the one registered with the cluster: \
-                         its disk was wiped or replaced; remove the member, add it again, and \
+                        "this member's data directory is not the one registered with the cluster, \
+                         so its disk was wiped or replaced. Remove the member, add it again, and \
                          start it with an empty data directory and --initial-cluster-state \
                          existing"
                     );
@@ -339,8 +339,8 @@ impl Streams {
                 "remote-peer-id" = %peer,
                 "local-member-id" = %self.node,
                 error = %refusal,
-                "a peer rejected this member; the member will stop if most of the other members \
-                 also reject it"
+                "a peer rejected this member as removed or as having a replaced data directory. \
+                 This member will stop if most of the other members also reject it"
             );
         }
         most

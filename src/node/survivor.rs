@@ -104,8 +104,8 @@ fn log_dropped_keyspaces(applier: &Applier) {
         tracing::warn!(
             keyspace = listed.keyspace.name,
             "replicas-on" = holders.join(", "),
-            "--force-new-cluster drops a keyspace: this member has no replica of it; restore it \
-             from a backup"
+            "--force-new-cluster drops a keyspace because this member has no replica of it. \
+             Restore the keyspace from a backup"
         );
     }
 }

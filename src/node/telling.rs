@@ -306,8 +306,8 @@ impl Teller {
             index = found.index.0,
             hashes = ?found.hashes,
             "corrupted-members" = ?found.wrong,
-            "found hash mismatch: members hold different data; remove the corrupted member, add \
-             it again, then disarm the alarm"
+            "found hash mismatch: members hold different data. Remove the corrupted member and \
+             add it again, then run `etcdctl alarm disarm` to clear the CORRUPT alarm"
         );
     }
 
@@ -454,7 +454,7 @@ impl Teller {
                 keyspace,
                 "remote-snapshot-sender-id" = %from,
                 ?took,
-                "failed to receive a snapshot; it will be requested again"
+                "failed to receive a snapshot; this member will request the snapshot again"
             );
         }
     }

@@ -43,7 +43,8 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
         tracing::error!(
             members = alive.join(", "),
             "--force-new-cluster is ignored: other members of this cluster are running. If the \
-             cluster has permanently lost its quorum, stop them first; otherwise remove the flag"
+             cluster has permanently lost its quorum, stop those members first; otherwise remove \
+             the flag"
         );
         return Ok(());
     }
@@ -59,7 +60,7 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
         "cluster-id" = %identity.cluster,
         "local-member-id" = %identity.node,
         removed = removed.join(", "),
-        "forcing restart member: it is now the only member of its cluster. Remove \
+        "forcing restart member: this member is now the only member of its cluster. Remove \
          --force-new-cluster, and add new members with empty data directories"
     );
     Ok(())

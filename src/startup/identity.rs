@@ -35,8 +35,8 @@ pub(super) async fn check(
     let namesake = root.members.values().find(|other| other.name == config.name);
     if let (Some(row), Some(other)) = (renamed, namesake) {
         return Err(StartError::Identity(format!(
-            "{belongs}, which is named \"{}\", but --name=\"{}\" is member {}: give each member \
-             its own --data-dir",
+            "{belongs}. That member is named \"{}\", but --name=\"{}\" is member {}: give each \
+             member its own --data-dir",
             row.name, other.name, other.id
         )));
     }

@@ -76,7 +76,7 @@ pub(super) async fn find_place(
     }
     Err(refusal.unwrap_or_else(|| {
         let failures = if failures.is_empty() {
-            "it lists no other member".into()
+            "the flag lists no other member".into()
         } else {
             failures.join("; ")
         };
@@ -99,8 +99,8 @@ fn assign(
     if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
         return Err(format!(
             "incompatible with current running cluster: the cluster version is {} (release {}), \
-             and this release ({QUORATE_VERSION}) supports versions {PROTOCOL_VERSION_MIN} to \
-             {PROTOCOL_VERSION}: install the release that the cluster runs",
+             but this release ({QUORATE_VERSION}) supports versions {PROTOCOL_VERSION_MIN} to \
+             {PROTOCOL_VERSION}. Install the release that the cluster runs",
             roster.protocol_version,
             roster.server_version.escape_debug()
         ));
@@ -127,8 +127,8 @@ fn assign(
             false => "member count is unequal",
         };
         return Err(invalid(format!(
-            "{count}: the cluster has no member at {}: run \"etcdctl member add {} --peer-urls={}\" \
-             first, or correct the URLs",
+            "{count}: the cluster has no member at {}. To add this member, run \"etcdctl member \
+             add {} --peer-urls={}\" first; if it was already added, correct the URLs",
             joined(&me.peer_urls),
             me.name,
             joined(&me.peer_urls)
@@ -136,8 +136,8 @@ fn assign(
     }
     if roster.members.len() != config.initial_cluster.len() {
         return Err(invalid(format!(
-            "member count is unequal: the cluster has {}, --initial-cluster lists {}: list all \
-             members that \"etcdctl member list\" shows, including this one",
+            "member count is unequal: the cluster has {}, --initial-cluster lists {}. In that \
+             flag, list all members that \"etcdctl member list\" shows, including this one",
             roster.members.len(),
             config.initial_cluster.len()
         )));
@@ -154,8 +154,8 @@ fn assign(
     let learners = roster.members.iter().filter(|row| row.is_learner).count();
     if learners > learners_max {
         return Err(format!(
-            "membership: too many learner members in cluster: it has {learners}, --max-learners is \
-             {}: give every member the same --max-learners",
+            "membership: too many learner members in cluster: it has {learners}, --max-learners \
+             is {}. Start every member with the same --max-learners value",
             learners_max
         ));
     }

@@ -40,7 +40,12 @@ impl Names {
             }
             let Some((url, error)) = failure else { return };
             if io.clock.now() >= until {
-                tracing::warn!(url, %error, "failed to resolve URL Host; comparing it as text");
+                tracing::warn!(
+                    url,
+                    %error,
+                    "failed to resolve URL Host; comparing the URL as text instead of by IP \
+                     address"
+                );
                 return;
             }
             tracing::warn!(url, %error, "failed to resolve URL Host; retrying");

@@ -66,7 +66,8 @@ impl ClusterOptions {
     pub fn own_entry(&self) -> Result<&InitialMember, String> {
         self.initial_cluster.iter().find(|member| member.name == self.name).ok_or_else(|| {
             format!(
-                "--initial-cluster has no member named \"{}\": add {}={} to it, or set --name",
+                "--initial-cluster has no member named \"{}\": add {}={} to that flag, or set \
+                 --name",
                 self.name,
                 self.name,
                 joined(&self.advertise_peer_urls)

@@ -78,7 +78,7 @@ pub(super) fn choose_default<'a>(found: &Defaults<'a>) -> Result<&'a Path, Refus
                 found.default.display(),
                 found.fallback.display()
             ),
-            "set --data-dir to one of them, or move the other elsewhere",
+            "set --data-dir to one of the two directories, or move the unused directory elsewhere",
         ),
     }
 }
@@ -89,7 +89,7 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         return refuse(
             RefusalKind::InUse,
             format!("{} is in use by another process", file.display()),
-            "stop the quorate or etcd process that uses it, or give this member its own \
+            "stop the quorate or etcd process that uses the file, or give this member its own \
              --data-dir and --wal-dir",
         );
     }
@@ -115,12 +115,12 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         (StoreFile::EtcdSnapshotsOnly, _) => refuse(
             RefusalKind::StoreMissing,
             format!("{dir} is an etcd data directory without member/snap/db"),
-            format!("put that file back; if it is lost, {REPLACE}"),
+            format!("put the missing database file back; if the file is lost, {REPLACE}"),
         ),
         (StoreFile::OneLevelUp, _) => refuse(
             RefusalKind::WrongLevel,
             format!("there is no {dir}/member/snap/db, but there is {dir}/snap/db"),
-            "set --data-dir to the directory that contains the directory named member",
+            "set --data-dir one level higher, to the parent of the directory named \"member\"",
         ),
         (StoreFile::NewerFormat(format), _) => refuse(
             RefusalKind::NewerFormat,
@@ -128,7 +128,7 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
                 "{dir} has store format {format}, but this release supports only up to format {}",
                 btree::FORMAT
             ),
-            "start the release of quorate that wrote it, or a later one",
+            "start the release of quorate that wrote the data directory, or a later one",
         ),
         (StoreFile::Damaged(error), _) => refuse(RefusalKind::Damaged, error.clone(), REPLACE),
     }
@@ -148,7 +148,8 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                 RefusalKind::WalElsewhere,
                 format!("the WAL in {wal} is an older copy of the one in {}", newer.path.display()),
                 format!(
-                    "{}; if {dir} is intentionally an older copy, delete its file member/wal-dir",
+                    "{}. If you rolled {dir} back to an older copy on purpose, delete its file \
+                     member/wal-dir to skip this check",
                     use_wal(found, newer)
                 ),
             ),
@@ -166,9 +167,9 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                 ),
                 format!(
                     "set --wal-dir to the value used for the restore or the last start, and mount \
-                     its volume; if the WAL is lost, {REPLACE} (as a last resort, run quorate utl \
-                     snapshot restore --skip-hash-check on {dir}/member/snap/db, which lacks the \
-                     latest writes)"
+                     its volume. If the WAL is lost, {REPLACE}. As a last resort, run quorate utl \
+                     snapshot restore --skip-hash-check on {dir}/member/snap/db; that file lacks \
+                     the latest writes"
                 ),
             )
         }
@@ -209,15 +210,15 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
         (true, Some(other)) => refuse(
             RefusalKind::WalElsewhere,
             format!("both {wal} and {} hold an etcd WAL", other.path.display()),
-            "move the WAL that does not belong to this database elsewhere",
+            "keep the WAL that belongs to this database, and move the other WAL elsewhere",
         ),
         (false, None) => refuse(
             RefusalKind::WalMissing,
             format!("{dir} is an etcd data directory, but there is no WAL in {wal}"),
             format!(
-                "set --wal-dir to the value used for etcd or its restore; or restore \
-                 {dir}/member/snap/db into a new directory (quorate utl snapshot restore \
-                 --skip-hash-check)"
+                "set --wal-dir to the value that etcd or its restore used. Alternatively, restore \
+                 {dir}/member/snap/db into a new directory with quorate utl snapshot restore \
+                 --skip-hash-check"
             ),
         ),
     }
@@ -231,9 +232,11 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
         | Ok(EtcdMember { is_alone: true, is_applied: true, .. }) => return Ok(()),
         Ok(EtcdMember { is_alone: true, .. }) => (
             format!(
-                "{dir} is an etcd data directory whose database may lack the last writes in its WAL"
+                "{dir} is an etcd data directory whose database may lack the last writes, which \
+                 may be only in etcd's WAL"
             ),
-            "start etcd on it again, put any key, and stop it with SIGTERM",
+            "to flush those writes, start etcd on the directory again, put any key, and stop etcd \
+             with SIGTERM",
         ),
         Ok(_) => (
             format!("{dir} is an etcd data directory from a cluster with several members"),
@@ -268,7 +271,10 @@ fn use_wal(found: &Found, wal: &WalDir) -> String {
         true => "start without --wal-dir".to_string(),
         false => format!("start with --wal-dir={}", wal.path.display()),
     };
-    format!("{flag}, or empty {} and move that WAL's files there", found.wal.path.display())
+    format!(
+        "{flag}, or empty {} and move the files of the member's current WAL into it",
+        found.wal.path.display()
+    )
 }
 
 fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
@@ -278,8 +284,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
         describe(&found.wal),
         found.data_dir.display()
     );
-    let remedy = "correct --wal-dir; if that WAL is from before a restore, move it elsewhere and \
-                  restore again into empty directories";
+    let remedy = "correct --wal-dir. If that WAL is left from before a restore, move the WAL \
+                  elsewhere and restore again into empty directories";
     refuse(RefusalKind::WalForeign, cause, remedy)
 }
 

@@ -90,8 +90,8 @@ fn convert(
         tracing::warn!(
             keyspace = keyspace.name,
             reason = keyspace.reason,
-            "the snapshot that this directory was restored from lacks a keyspace; restore it from \
-             another backup"
+            "the snapshot that this directory was restored from lacks a keyspace; restore that \
+             keyspace from another backup"
         );
     }
     tracing::info!(
@@ -157,7 +157,8 @@ pub(super) fn warn_of_kept_files(disk: &dyn Disk, data_dir: &Path) {
     let kept = data_dir.join(KEPT);
     if disk.exists(&kept).unwrap_or(false) {
         tracing::warn!(
-            "starting without data; {} holds etcd's files from an earlier takeover and is not used",
+            "starting without data; the directory {} holds etcd's original files from an earlier \
+             migration to Quorate, and those files are not used",
             kept.display()
         );
     }

@@ -67,7 +67,9 @@ pub enum Why {
     #[error("tls: certificate is valid for {}", covered(.wanted, .covers))]
     Name { wanted: String, covers: Vec<String> },
     /// Neither its common name nor its other names are among the allowed ones.
-    #[error("tls: client certificate authentication failed: its name is not allowed")]
+    #[error(
+        "tls: client certificate authentication failed: the name in the certificate is not allowed"
+    )]
     NotAllowed,
 }
 

@@ -111,13 +111,15 @@ impl Rules {
         now: i64,
     ) -> Result<RangeInclusive<i64>, Why> {
         let rest: Result<Vec<_>, _> = rest.iter().map(|der| Certificate::parse(der)).collect();
-        let rest = rest.map_err(|error| Why::Invalid(format!("its chain has a {error}")))?;
+        let rest =
+            rest.map_err(|error| Why::Invalid(format!("the certificate chain has a {error}")))?;
         let presented = || std::iter::once(leaf).chain(&rest);
         leaf.public_key.as_ref().map_err(|error| Why::Invalid(error.clone()))?;
         let largest = presented().filter_map(|it| it.public_key.as_ref().ok()?.rsa_bits()).max();
         if let Some(bits) = largest.filter(|bits| *bits > PRESENTED_RSA_BITS_MAX) {
             return Err(Why::Invalid(format!(
-                "its chain has an RSA key of {bits} bits; the maximum is {PRESENTED_RSA_BITS_MAX}"
+                "the certificate chain has an RSA key of {bits} bits; the maximum is \
+                 {PRESENTED_RSA_BITS_MAX}"
             )));
         }
         let period = chain::verify(leaf, &rest, self.material.trusted(), usage, now)?;
@@ -190,7 +192,8 @@ impl Verifier {
         let leaf = leaf.ok_or(CertificateError::ApplicationVerificationFailure)?;
         let key = leaf.public_key.as_ref().map_err(|_| CertificateError::BadEncoding)?;
         handshake::verify(version, key, message, signed).inspect_err(|_| {
-            let why = Why::Invalid("the handshake is not signed with its key".to_string());
+            let why =
+                Why::Invalid("the handshake is not signed with the certificate's key".to_string());
             self.refused.get_or_init(|| Refused::new(Some(leaf), why));
         })?;
         Ok(HandshakeSignatureValid::assertion())

@@ -229,7 +229,8 @@ pub enum Refusal {
     WrongMember { wanted: NodeId, local: NodeId },
     /// The other side says that it is this very member.
     #[error(
-        "peer uses the member ID {id}, which is invalid or is the ID of the member it connects to"
+        "peer uses the member ID {id}, which is either invalid or the same as the ID of the \
+         member that accepted the connection"
     )]
     OwnId { id: NodeId },
     #[error("the member {id} has been permanently removed from the cluster")]
@@ -239,21 +240,24 @@ pub enum Refusal {
     /// The right id with another data directory: a wiped, restored or copied one.
     #[error(
         "member {id} has a different data directory than the one registered with the cluster \
-         ({found}, expected {expected}): remove it and add it again"
+         (found {found}, expected {expected}): remove the member and add it again"
     )]
     IncarnationMismatch { id: NodeId, expected: Mark, found: Mark },
     /// The right id, and no proof of it.
     #[error("peer claiming to be member {id} failed the identity check")]
     Unproven { id: NodeId },
     /// A member that has published nothing has to be met at its own address first.
-    #[error("member {id} is new and has not yet been verified at its peer URL")]
+    #[error(
+        "member {id} is new, and its connections are refused until it has been verified at its \
+         peer URL"
+    )]
     NotMet { id: NodeId },
     /// The same cluster ID, but the two members did not start from the same data.
     #[error(
         "initial state mismatch: member {id} started from different data than this member (local \
-         {local}, remote {remote}): they were restored from different snapshots or with different \
-         --bump-revision, or one started empty; restore every member from the same file with the \
-         same flags"
+         {local}, remote {remote}). The two were restored from different snapshots or with \
+         different --bump-revision values, or one started empty. To fix this, restore every \
+         member from the same file with the same flags"
     )]
     InitialStateMismatch { id: NodeId, local: Fingerprint, remote: Fingerprint },
 }

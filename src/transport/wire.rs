@@ -37,8 +37,9 @@ pub enum StreamError {
     Ended(&'static str),
 }
 
-const ANSWERS_IN_HTTP: &str = "it answers in HTTP, so it is an etcd member or a client URL; \
-    etcd and Quorate members cannot be mixed in one cluster (see docs/migration.md)";
+const ANSWERS_IN_HTTP: &str = "the peer URL answers in HTTP, so it is an etcd member or a client \
+                               URL; etcd and Quorate members cannot be mixed in one cluster (see \
+                               docs/migration.md)";
 
 pub struct FrameReader {
     half: Box<dyn ReadHalf>,

@@ -129,8 +129,9 @@ pub enum StorageError {
     Poisoned { path: PathBuf },
     /// A committed entry that this build cannot apply. Skipping it would make the member diverge.
     #[error(
-        "cannot apply committed log entry {index} of group {group}: {cause}; it was probably \
-         written by a newer release: start this member with the release that the other members run"
+        "cannot apply committed log entry {index} of group {group}: {cause}. The entry was \
+         probably written by a newer release: start this member with the release that the other \
+         members run"
     )]
     UnknownEntry { group: GroupId, index: LogIndex, cause: String },
 }

@@ -267,8 +267,8 @@ fn copied(
             return error;
         }
         let text = format!(
-            "startup needs {} free bytes to copy the newest WAL segment; free that much and start \
-             again",
+            "startup needs {} free bytes to copy the newest WAL segment; free that much disk \
+             space and start the member again",
             segment.length
         );
         let source = std::io::Error::new(std::io::ErrorKind::StorageFull, text);

@@ -560,7 +560,8 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     assert!(json("/v3/keyspace/load", &second).contains("invalid or out of order"));
     ctl(member, &["--keyspace=half", "get", "k"]).fails("is being restored");
     ctl(member, &["keyspace", "resume", "half"]).fails("is being restored");
-    ctl(member, &["snapshot", "save", &file]).fails("\"half\" (its restore has not finished)");
+    ctl(member, &["snapshot", "save", &file])
+        .fails("\"half\" (the keyspace's restore has not finished)");
     ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
     let delete = |id: u64| {
         let told =

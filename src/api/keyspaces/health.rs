@@ -115,15 +115,16 @@ impl Observer {
         let mut reasons = Vec::new();
         if !last_replica.is_empty() {
             reasons.push(format!(
-                "member {member} holds the last replica of {}: run `quorate ctl keyspace drain {member}` first",
+                "member {member} holds the last replica of {}: run `quorate ctl keyspace drain \
+                 {member}` to move the data to other members, then remove the member",
                 list(&last_replica)
             ));
         }
         if !no_quorum.is_empty() {
             reasons.push(format!(
-                "member {member} holds a replica of {}, without a quorum: restart the unreachable \
-                 members, or run `quorate ctl keyspace delete NAME --now` and restore from a \
-                 backup",
+                "member {member} holds a replica of {}, and those replicas have no quorum. \
+                 Restart the unreachable members. If they are permanently lost, run `quorate ctl \
+                 keyspace delete NAME --now` and restore the keyspace from a backup",
                 list(&no_quorum)
             ));
         }
@@ -243,7 +244,8 @@ mod tests {
         let text = blockers(&["2", "23", "124"], "1245").expect("two block it");
         assert!(text.contains("last replica of keyspace \"k0\":"), "{text}");
         assert!(
-            text.contains("keyspace \"k1\", without a quorum") && !text.contains("k2"),
+            text.contains("keyspace \"k1\", and those replicas have no quorum")
+                && !text.contains("k2"),
             "{text}"
         );
         assert_eq!(blockers(&["2"], "123"), None, "etcd refuses this too");

@@ -190,10 +190,10 @@ impl Gathering<'_> {
     ) -> Option<Found> {
         let (node, root) = (self.node, self.node.root());
         if listed.keyspace.phase == Phase::Loading {
-            return Some(Found::Missing("its restore has not finished".into()));
+            return Some(Found::Missing("the keyspace's restore has not finished".into()));
         }
         if root.catalogue.is_destroyed(group) {
-            return Some(Found::Missing("it was deleted".into()));
+            return Some(Found::Missing("the keyspace was deleted".into()));
         }
         let mut failures = Vec::new();
         let mut failed = |member, why: &str| {

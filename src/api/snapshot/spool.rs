@@ -62,7 +62,8 @@ impl Spool {
         let free = self.disk.free_bytes(&self.dir).map_err(text)?;
         if free < needed {
             return Err(format!(
-                "buffering it needs {} MiB free in {}, which has {} MiB",
+                "buffering the keyspace's export needs {} MiB free in the directory {}, which has \
+                 {} MiB",
                 needed.div_ceil(1 << 20),
                 self.dir.display(),
                 free >> 20
@@ -120,7 +121,10 @@ impl Section {
 
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), String> {
         if bytes.len() as u64 > self.remaining() {
-            return Err("the export is larger than its announced size".into());
+            return Err(
+                "the keyspace export is larger than the size that the sending member announced"
+                    .into(),
+            );
         }
         match &mut self.backing {
             Backing::Memory(held) => held.extend_from_slice(bytes),

@@ -132,7 +132,8 @@ impl Keys {
             (None, Some(given)) => given,
             (None, None) => {
                 return Err(format!(
-                    "priv-key or pub-key is needed: a PEM file with an {wanted} key"
+                    "priv-key or pub-key is needed: set one of them to a PEM file with an \
+                     {wanted} key"
                 ));
             }
         };
@@ -157,7 +158,8 @@ impl Keys {
 
     /// The whole file is the secret, including a final newline.
     fn secret(hash: Hash, file: Option<&[u8]>) -> Result<Keys, String> {
-        let secret = file.ok_or("priv-key is needed: the file with the secret")?;
+        let secret =
+            file.ok_or("priv-key is needed: set it to the file that contains the HMAC secret")?;
         // HMAC pads its key with zero bytes, so a secret of zeros is the empty secret.
         if secret.iter().all(|byte| *byte == 0) {
             return Err("priv-key is empty or all zero bytes, so anyone could sign tokens".into());

@@ -51,7 +51,9 @@ impl Follower<'_> {
             {
                 return Ok(None);
             }
-            Some(_) => return Err(self.diverged("the hash of its history differs", stored)),
+            Some(_) => {
+                return Err(self.diverged("the hash of the keyspace's history differs", stored));
+            }
             None => return Ok(None),
         }
         let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
@@ -73,7 +75,7 @@ impl Follower<'_> {
         }
         if digest != stored.digest {
             return Err(
-                self.diverged("its most recent revisions contain different changes", stored)
+                self.diverged("the most recent revisions contain different changes", stored)
             );
         }
         self.update(|progress| {
@@ -97,20 +99,21 @@ impl Follower<'_> {
         if let Some(witness) = &stored.witness
             && self.source.contradicts(witness).await?
         {
-            return Err(self.diverged("it is missing a write that the backup has", stored));
+            return Err(self.diverged("the cluster is missing a write that the backup has", stored));
         }
         if stored.base.is_some() {
             self.shared.log(&format!(
-                "keyspace {}: cannot verify that the cluster continues from revision {}, usually \
-                 because of a compaction; taking a new base snapshot",
+                "keyspace {}: cannot verify that the cluster continues from revision {} of the \
+                 backup, usually because that revision was compacted. The backup is taking a new \
+                 base snapshot",
                 self.name, stored.revision
             ));
         }
         self.shared.journal(|journal, now| {
             if let Some(liveness) = journal.liveness.get_mut(&self.id) {
-                liveness
-                    .problem
-                    .get_or_insert_with(|| "its base snapshot is in progress".to_string());
+                liveness.problem.get_or_insert_with(|| {
+                    "the keyspace's base snapshot is in progress".to_string()
+                });
             }
             if stored.base.is_some() {
                 journal.stall_one(self.id, now);

@@ -86,8 +86,9 @@ impl StoreSource {
         match find_wal(disk, path, wal)? {
             Some(dir) => source.replay(disk, dir)?,
             None if *wal == WalSource::Beside => source.warnings.push(format!(
-                "there is no WAL beside {}, so writes after its last checkpoint are not included; \
-                 if you have the member's WAL, pass --source-wal-dir",
+                "there is no WAL beside {}, so writes made after that store file's last \
+                 checkpoint are not included. If you have the member's WAL, pass its directory \
+                 with --source-wal-dir",
                 path.display()
             )),
             None => {}
@@ -105,12 +106,15 @@ impl StoreSource {
         let wal = scan.open().map_err(|error| unusable(error.to_string()))?;
         let StoreIdentity { cluster, node, incarnation } = self.applier.store().identity();
         if *wal.identity() != (WalIdentity { cluster, node, incarnation }) {
-            return Err(unusable("it and the store belong to different data directories".into()));
+            return Err(unusable(
+                "the WAL and the store belong to different data directories".into(),
+            ));
         }
         self.warnings.extend(torn_tail.map(|tail| {
             format!(
-                "skipped an invalid tail of the WAL, {tail}: this is expected after a power \
-                 failure, but if the disk damaged it, acknowledged writes are missing"
+                "skipped an invalid tail of the WAL ({tail}). After a power failure this is \
+                 expected and no acknowledged write is lost. If there was no power failure, the \
+                 disk may have damaged the WAL, and acknowledged writes may be missing"
             )
         }));
         let (mut entries, mut undecided) = (0, 0);
@@ -134,14 +138,15 @@ impl StoreSource {
                 }
                 Some(log) if before.applied < log.start.0 && !before.is_empty() => {
                     return Err(unusable(format!(
-                        "the store file is older than the WAL: for Raft group {group} it ends at \
-                         entry {}, and the WAL starts after entry {}",
+                        "the store file is older than the WAL, so the writes between the two are \
+                         missing: for one keyspace (Raft group {group}), the store file ends at \
+                         log entry {}, but the WAL starts after entry {}",
                         before.applied, log.start.0
                     )));
                 }
                 Some(_) if !before.is_as_installed() => self.warnings.push(format!(
-                    "for Raft group {group}, the WAL in {} is older than the store file and was \
-                     not used",
+                    "for one keyspace (Raft group {group}), the WAL in {} is older than the store \
+                     file, so only the store file was used",
                     dir.display()
                 )),
                 _ => {}
@@ -150,8 +155,9 @@ impl StoreSource {
         }
         if undecided > 0 {
             self.warnings.push(format!(
-                "the last {undecided} WAL entries are included although the member had not recorded \
-                 them as committed, because they may have been acknowledged"
+                "the last {undecided} WAL entries are included although the member had not \
+                 recorded them as committed. The cluster may already have acknowledged those \
+                 writes to clients"
             ));
         }
         if entries > 0 {
@@ -210,8 +216,8 @@ impl StoreSource {
             return Ok(());
         }
         Err(RestoreError::NoSource(format!(
-            "{} is empty: its member had not yet received the cluster's state; use the store file \
-             of another member",
+            "{} is empty, because the member that wrote the file had not yet received the \
+             cluster's data; use the store file of another member",
             self.applier.store().path().display()
         )))
     }
@@ -223,7 +229,7 @@ impl StoreSource {
     /// Why `view` has nothing for a keyspace of the catalogue.
     pub(crate) fn why_missing(&self, listed: &Listed) -> String {
         if listed.keyspace.phase == Phase::Loading {
-            return "its restore had not finished".into();
+            return "the keyspace's restore had not finished".into();
         }
         let (root, node) = (self.applier.root(), self.applier.store().identity().node);
         match listed.placement.as_ref().filter(|it| !it.homes.contains(&node)) {
@@ -327,7 +333,8 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
     let store = Store::open_to_read(disk.clone(), path, options).map_err(unsound)?;
     let report = store.verify()?;
     if let Some(problem) = report.problems.first() {
-        let hint = "if the file was copied from a running member, the copy may have taken too long";
+        let hint =
+            "if the file was copied from a running member, it may have changed during the copy";
         return Err(damaged(problem.offset, format!("{} ({hint})", problem.what)));
     }
     if !store.group_metas().contains_key(&GroupId::ROOT) {

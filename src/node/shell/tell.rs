@@ -36,8 +36,9 @@ impl Ways {
             },
             Told::SnapshotTooLarge(group) => tracing::warn!(
                 keyspace = telling.keyspace(group),
-                "not enough disk space for the leader's snapshot, which needs a second copy of \
-                 the keyspace; free space on the store's disk and the transfer will be retried"
+                "not enough disk space for the leader's snapshot: installing the snapshot needs \
+                 room for a second copy of the keyspace. Free space on the store's disk; the \
+                 transfer is retried automatically"
             ),
             Told::Offered { group, to, meta } => {
                 metrics.snapshot_send_begun(group, to, self.shared.io.clock.now());

@@ -45,8 +45,9 @@ impl PrivateKey {
             ecdsa(der, None)
         } else {
             Err(format!(
-                "the PEM block {:?} is not a private key in PKCS#1, PKCS#8 or SEC 1 form with an \
-                 RSA key, a named curve or Ed25519",
+                "the PEM block {:?} is not a private key in a supported form. Use PKCS#1, PKCS#8 \
+                 or SEC 1 format with an RSA key, an ECDSA key on a named curve, or an Ed25519 \
+                 key",
                 block.label
             ))
         }

@@ -55,7 +55,11 @@ impl PublicKey {
         match Algorithm::of(&info.algorithm)? {
             Algorithm::Rsa => {
                 if !info.algorithm.parameters.is_some_and(|parameters| parameters.is_null()) {
-                    return Err("the RSA public key lacks its NULL parameters".to_string());
+                    return Err(
+                        "the RSA public key is malformed: its algorithm identifier lacks the \
+                         required NULL parameters"
+                            .to_string(),
+                    );
                 }
                 let key = pkcs1::RsaPublicKeyRef::from_der(bytes).map_err(|_| malformed())?;
                 PublicKey::rsa(key.modulus.as_bytes(), key.public_exponent.as_bytes())
@@ -67,7 +71,9 @@ impl PublicKey {
                         Ok(PublicKey::Ecdsa { curve, point: bytes.to_vec() })
                     }
                     Some((2 | 3, _)) => {
-                        Err("the public key is a compressed point, which is not supported".into())
+                        Err("the public key is a compressed point on an elliptic curve; only \
+                             uncompressed points are supported"
+                            .into())
                     }
                     _ => Err(malformed()),
                 }

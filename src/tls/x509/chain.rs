@@ -26,7 +26,9 @@ pub fn verify(
         return Err(Why::NotYet { until: leaf.not_before });
     }
     if let Some(oid) = &leaf.extensions.unhandled_critical {
-        return Err(Why::Invalid(format!("it has the unhandled critical extension {oid}")));
+        return Err(Why::Invalid(format!(
+            "the certificate has the unhandled critical extension {oid}"
+        )));
     }
     let mut path = vec![leaf];
     if trusted.iter().any(|it| it.der == leaf.der) {
@@ -35,7 +37,9 @@ pub fn verify(
         let mut search = Search { intermediates, trusted, usage, now, tried: 0, failure: None };
         if !search.extend(&mut path) {
             if search.tried > ISSUERS_TRIED_MAX {
-                let text = format!("its chain has more than {ISSUERS_TRIED_MAX} possible issuers");
+                let text = format!(
+                    "the certificate chain has more than {ISSUERS_TRIED_MAX} possible issuers"
+                );
                 return Err(Why::Invalid(text));
             }
             return Err(search.failure.map_or(Why::UnknownAuthority, |(_, why)| why));
@@ -139,25 +143,28 @@ fn check_issuer(
         Some(true) => {}
         // Before version 3 there are no extensions; being trusted is what makes such a root a CA.
         None if is_trusted && issuer.version < 3 => {}
-        None => return Err("it is not a CA (it has no basic constraints)".to_string()),
-        Some(false) => return Err("it is not a CA (CA:FALSE)".to_string()),
+        None => return Err("the issuer is not a CA (it has no basic constraints)".to_string()),
+        Some(false) => return Err("the issuer is not a CA (CA:FALSE)".to_string()),
     }
     if extensions.forbids_signing {
-        return Err("its key usage does not include keyCertSign".to_string());
+        return Err("the issuer's key usage does not include keyCertSign".to_string());
     }
     if now > issuer.not_after {
-        return Err(format!("it expired at {}", date(issuer.not_after)));
+        return Err(format!("the issuer's certificate expired at {}", date(issuer.not_after)));
     }
     if now < issuer.not_before {
-        return Err(format!("it is not valid before {}", date(issuer.not_before)));
+        return Err(format!(
+            "the issuer's certificate is not valid before {}",
+            date(issuer.not_before)
+        ));
     }
     if let Some(oid) = &extensions.unhandled_critical {
-        return Err(format!("it has the unhandled critical extension {oid}"));
+        return Err(format!("the issuer's certificate has the unhandled critical extension {oid}"));
     }
     match extensions.path_length_max {
-        Some(max) if below > max as usize => {
-            Err(format!("its path length constraint allows {max} intermediate CAs, not {below}"))
-        }
+        Some(max) if below > max as usize => Err(format!(
+            "the issuer's path length constraint allows {max} intermediate CAs, not {below}"
+        )),
         _ => Ok(()),
     }
 }
@@ -171,7 +178,9 @@ fn check_path(path: &[&Certificate], usage: Usage) -> Result<(), Why> {
         };
         if certificate.extensions.forbidden_usages.contains(&usage) {
             let name = if usage == Usage::Server { "serverAuth" } else { "clientAuth" };
-            return Err(blame(format!("its extended key usage does not include {name}")));
+            return Err(blame(format!(
+                "the certificate's extended key usage does not include {name}"
+            )));
         }
         let Some(constraints) = &certificate.extensions.name_constraints else { continue };
         for below in &path[..index] {
@@ -184,6 +193,8 @@ fn check_path(path: &[&Certificate], usage: Usage) -> Result<(), Why> {
         below_root.map(|it| (&it.extensions.policies, it.subject.der == it.issuer.der)).collect();
     match policies::are_satisfied(&links) {
         true => Ok(()),
-        false => Err(Why::Invalid("its chain does not satisfy its policy constraints".to_string())),
+        false => Err(Why::Invalid(
+            "the certificate chain does not satisfy its policy constraints".to_string(),
+        )),
     }
 }

@@ -50,7 +50,7 @@ impl NameConstraints {
         };
         let (permitted, excluded) = (list(&all.permitted_subtrees)?, list(&all.excluded_subtrees)?);
         if all.permitted_subtrees.is_none() && all.excluded_subtrees.is_none() {
-            return Err("its name constraints extension is invalid".to_string());
+            return Err("the name constraints extension is invalid".to_string());
         }
         Ok(NameConstraints { permitted, excluded, has_other_kinds })
     }
@@ -145,13 +145,13 @@ impl Subtree {
                 )
             }
             GeneralName::Invalid(tag, _) if matches!(tag.0, 1 | 2 | 6) => {
-                return Err("one of its name constraints is not ASCII".to_string());
+                return Err("a name constraint in the certificate is not ASCII".to_string());
             }
             _ => return Ok(None),
         };
         match is_valid {
             true => Ok(Some(subtree)),
-            false => Err(format!("its name constraint {base} is invalid")),
+            false => Err(format!("the name constraint {base} is invalid")),
         }
     }
 

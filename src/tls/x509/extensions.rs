@@ -40,7 +40,7 @@ impl Extensions {
         for extension in all {
             let oid = extension.oid.to_id_string();
             if !seen.insert(extension.oid.as_bytes()) {
-                return Err(format!("it has the extension {oid} twice"));
+                return Err(format!("the certificate has the extension {oid} twice"));
             }
             let is_handled = extensions.add(&oid, extension.critical, extension.value)?;
             if extension.critical && !is_handled {
@@ -55,7 +55,7 @@ impl Extensions {
         // Extensions that have no effect here need only have the right outer type.
         let unused = |name: &str, tag: u8, may_be_critical: bool| {
             if is_critical && !may_be_critical {
-                return Err(format!("its {name} extension must not be marked critical"));
+                return Err(format!("the {name} extension must not be marked critical"));
             }
             (value.first() == Some(&tag)).then_some(()).ok_or_else(|| invalid(name))
         };
@@ -139,7 +139,7 @@ impl Extensions {
 }
 
 fn invalid(name: &str) -> String {
-    format!("its {name} extension is invalid")
+    format!("the {name} extension is invalid")
 }
 
 fn decode<'a, T: FromDer<'a, X509Error>>(name: &str, value: &'a [u8]) -> Result<T, String> {

@@ -56,7 +56,7 @@ impl Certificate {
         let mut parser = X509CertificateParser::new().with_deep_parse_extensions(false);
         let (rest, parsed) = parser.parse(der).map_err(describe)?;
         if !rest.is_empty() {
-            return Err("there is trailing data after it".to_string());
+            return Err("there is trailing data after the certificate".to_string());
         }
         let body = &parsed.tbs_certificate;
         let version = body.version.0.saturating_add(1);
@@ -64,20 +64,20 @@ impl Certificate {
             return Err(format!("there is no X.509 version {version}"));
         }
         if matches!(body.raw_serial(), [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..]) {
-            return Err("its serial number is not valid DER".to_string());
+            return Err("the serial number is not valid DER".to_string());
         }
         if body.signature != parsed.signature_algorithm {
-            return Err("its inner and outer signature algorithms differ".to_string());
+            return Err("the certificate's inner and outer signature algorithms differ".to_string());
         }
         // The library ignores what it cannot place, which could hide the extensions.
         let optional = [body.issuer_uid.is_some(), body.subject_uid.is_some()];
-        let fields = children(body.as_ref()).ok_or("its fields are not valid DER")?;
+        let fields = children(body.as_ref()).ok_or("the certificate's fields are not valid DER")?;
         let has_version = fields.first().is_some_and(|field| field.tag().0 == 0);
         let known = 6 + usize::from(has_version) + optional.iter().filter(|it| **it).count();
         let extensions = match (version, fields.get(known)) {
             (3, Some(field)) if field.tag().0 == 3 => {
                 if children(field.data).is_none_or(|all| all.len() != body.extensions().len()) {
-                    return Err("its extensions are not valid DER".to_string());
+                    return Err("the certificate's extensions are not valid DER".to_string());
                 }
                 Extensions::parse(body.extensions())?
             }
@@ -135,9 +135,9 @@ fn serial(bytes: &[u8]) -> String {
 fn describe(error: nom::Err<x509_parser::error::X509Error>) -> String {
     use x509_parser::error::X509Error::{Der, NomError};
     match error {
-        nom::Err::Incomplete(_) => "it is truncated".to_string(),
+        nom::Err::Incomplete(_) => "the data is truncated".to_string(),
         nom::Err::Error(error) | nom::Err::Failure(error) => match error {
-            Der(_) | NomError(_) => "it is not valid DER".to_string(),
+            Der(_) | NomError(_) => "the data is not valid DER".to_string(),
             other => other.to_string(),
         },
     }
@@ -161,14 +161,15 @@ fn children(der: &[u8]) -> Option<Vec<Any<'_>>> {
 }
 
 fn scheme(algorithm: &AlgorithmIdentifier<'_>) -> Result<Scheme, String> {
-    let insecure = |hash: &str| Err(format!("it is signed with {hash}, which is insecure"));
+    let insecure =
+        |hash: &str| Err(format!("the certificate is signed with {hash}, which is insecure"));
     match algorithm.algorithm.to_id_string().as_str() {
         "1.2.840.113549.1.1.11" => Ok(Scheme::RsaPkcs1(Hash::Sha256)),
         "1.2.840.113549.1.1.12" => Ok(Scheme::RsaPkcs1(Hash::Sha384)),
         "1.2.840.113549.1.1.13" => Ok(Scheme::RsaPkcs1(Hash::Sha512)),
         "1.2.840.113549.1.1.10" => pss_hash(algorithm).map(Scheme::RsaPss).ok_or_else(|| {
-            "its RSA-PSS signature must use SHA-256, SHA-384 or SHA-512 for both digest and mask, \
-             and a salt as long as the digest"
+            "the certificate's RSA-PSS signature must use SHA-256, SHA-384 or SHA-512 for both \
+             digest and mask, and a salt as long as the digest"
                 .to_string()
         }),
         "1.2.840.10045.4.3.2" => Ok(Scheme::Ecdsa(Hash::Sha256)),
@@ -178,9 +179,9 @@ fn scheme(algorithm: &AlgorithmIdentifier<'_>) -> Result<Scheme, String> {
         "1.2.840.113549.1.1.4" => insecure("MD5"),
         "1.2.840.113549.1.1.5" | "1.3.14.3.2.29" | "1.2.840.10045.4.1" => insecure("SHA-1"),
         "1.2.840.113549.1.1.14" | "1.2.840.10045.4.3.1" => {
-            Err("it is signed with SHA-224, which is not supported".to_string())
+            Err("the certificate is signed with SHA-224, which is not supported".to_string())
         }
-        other => Err(format!("its signature algorithm {other} is not supported")),
+        other => Err(format!("the certificate's signature algorithm {other} is not supported")),
     }
 }
 

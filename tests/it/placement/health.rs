@@ -90,7 +90,7 @@ fn a_member_without_a_replica_names_what_is_lost() {
     assert_eq!([labelled("single", "no-replicas"), labelled("pair", "no-quorum")], [Some(1); 2]);
     assert_eq!(labelled("fine", "healthy"), None);
     assert_eq!(metric(first, "quorate_keyspaces{state=\"healthy\"}"), Some(1));
-    ctl(first, &remove).fails("keyspaces \"pair\", \"single\", without a quorum");
+    ctl(first, &remove).fails("keyspaces \"pair\", \"single\", and those replicas have no quorum");
 
     // This removal would cost the cluster its quorum. That is etcd's own refusal, whatever the member hosts.
     let refused = ctl(first, &["member", "remove", &member_id(first, "m2")]);

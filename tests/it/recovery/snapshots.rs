@@ -152,7 +152,7 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     ctl(here, &["keyspace", "restore", "x", &file, "--from=lost"]).fails("lost: m3: unreachable");
 
     let mut new = Cluster::prepare("incomplete-again", 1, &[]);
-    restore(&new, &file, &[]).fails("keyspace \"lost\" (m3: unreachable); use a complete one");
+    restore(&new, &file, &[]).fails("keyspace \"lost\" (m3: unreachable). Use a complete backup");
     assert!(!new.members[0].data_dir.exists());
     let restored = restore(&new, &file, &["--allow-incomplete"]);
     assert!(restored.code == 0 && restored.stderr.contains("\"lost\" is missing"), "{restored:?}");

@@ -136,7 +136,7 @@ fn a_session_is_not_resumed_after_its_ca_has_expired() {
             assert!(begun.elapsed() < PATIENCE, "the session outlives its CA");
             std::thread::sleep(Duration::from_millis(100));
         }
-        return server.member.says(&["CN=root", "it expired at"]);
+        return server.member.says(&["CN=root", "issuer's certificate expired at"]);
     }
     panic!("no session was resumed:\n{}", server.member.log_text());
 }

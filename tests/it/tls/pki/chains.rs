@@ -194,7 +194,7 @@ fn paths(table: &mut Table) {
             it.intermediate(0).set(BASIC_CONSTRAINTS, true, value());
         });
     }
-    table.add("handshake signed with another key", "not signed with its key", |it| {
+    table.add("handshake signed with another key", "handshake is not signed with", |it| {
         it.has_wrong_key = true;
     });
 }

@@ -82,7 +82,7 @@ fn alternative_names(table: &mut Table) {
 }
 
 fn host_names(table: &mut Table) {
-    const NO: &str = "its name is not allowed";
+    const NO: &str = "the name in the certificate is not allowed";
     for (pattern, host, refusal) in [
         ("a.test", "A.Test", OK),
         ("a.test", "a.test.", OK),
