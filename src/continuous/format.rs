@@ -1,6 +1,6 @@
 //! The objects of format 2: their names, and the protobuf messages in them.
 //!
-//! docs/recovery/continuous-backup.md describes the format. Field numbers are stored and must not change.
+//! docs/reference/formats.md describes the format. Field numbers are stored and must not change.
 
 use crate::api::proto::mvccpb::{Event, KeyValue};
 use crate::api::proto::quorate::KeyspaceRow;

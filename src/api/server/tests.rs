@@ -233,7 +233,7 @@ async fn an_idle_http1_connection_stays_open_for_minutes_but_not_for_an_hour() {
             responses
         };
         // The client goes first, so that its first request is there when the server starts.
-        let (responses, _) = tokio::join!(biased; ask_twice, serve);
+        let (responses, _) = futures_util::future::join(ask_twice, serve).await;
         assert_eq!(responses, expected, "idle for {minutes} minutes");
     }
 }
