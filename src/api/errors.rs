@@ -93,13 +93,13 @@ table! {
     BadKeyspaceName => InvalidArgument, "quorate: invalid keyspace name: use 1 to 63 lowercase letters, digits and hyphens, with no hyphen at either end; \"default\" is reserved";
     TooManyKeyspaces => ResourceExhausted, "quorate: too many keyspaces";
     KeyspaceLoading => Unavailable, "quorate: keyspace is being restored";
-    BadPiece => InvalidArgument, "quorate: cannot load the keyspace: a snapshot chunk is invalid or out of order";
+    BadPiece => InvalidArgument, "quorate: cannot restore the keyspace: an uploaded snapshot chunk is invalid or out of order";
     TooManyKeys => ResourceExhausted, "quorate: keyspace reached its key limit";
     TooManyUsers => ResourceExhausted, "quorate: keyspace reached its size limit of 1 MiB for users and roles; delete some of them";
     TooManyLeases => ResourceExhausted, "quorate: keyspace reached its lease limit";
     TooManyWatchers => ResourceExhausted, "quorate: keyspace reached its watcher limit";
-    KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached";
-    KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member and cannot be placed; clone it with --replicas instead";
+    KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached; retry the request";
+    KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member, so its replicas cannot be moved; to get a movable copy, clone the keyspace with --replicas";
     BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
     /// The status adds what to do.
     DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
@@ -133,7 +133,10 @@ impl From<ApiError> for Status {
                          start or remove each of these members"
                     ),
                 };
-                Status::new(code, format!("{text}: this request needs version {needed}, {remedy}"))
+                Status::new(
+                    code,
+                    format!("{text}: this request needs cluster version {needed}, {remedy}"),
+                )
             }
             _ => Status::new(code, text),
         }

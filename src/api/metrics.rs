@@ -75,7 +75,7 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
         watches.events_sent,
     );
     let name = "quorate_replicas_catching_up";
-    page.family(name, Type::Gauge, "Number of replicas on this member that refuse requests until they have caught up, by cause: unclean_shutdown or new_replica.");
+    page.family(name, Type::Gauge, "Number of keyspace replicas on this member that refuse requests until they have caught up with their leader, by cause: unclean_shutdown or new_replica.");
     for cause in Cause::ALL {
         page.value(name, &[("cause", cause.label())], node.replicas_catching_up(cause));
     }
@@ -189,7 +189,7 @@ fn placements(page: &mut Page, node: &NodeHandle) {
         "quorate_keyspaces_short_of_copies",
         "quorate_keyspaces_missing_replicas",
         Type::Gauge,
-        "Number of keyspaces that have a replication factor and fewer reachable replicas than that.",
+        "Number of keyspaces that have fewer reachable replicas than their --replicas setting.",
         short.count() as u64,
     );
 }
@@ -430,12 +430,20 @@ pub fn checks(page: &mut Page, found: &Found) {
         found.unhealthy,
     );
     let name = "etcd_server_healthcheck";
-    page.family(name, Type::Gauge, "The result of each kind of health check.");
+    page.family(
+        name,
+        Type::Gauge,
+        "The latest result of each health check: 1 if it passed, 0 if it failed.",
+    );
     for ((of, check), counts) in &found.checks {
         page.value(name, &[("type", of), ("name", check)], u8::from(counts.is_good));
     }
     let name = "etcd_server_healthchecks_total";
-    page.family(name, Type::Counter, "The total number of each kind of health check.");
+    page.family(
+        name,
+        Type::Counter,
+        "The total number of times that each health check has run, by result.",
+    );
     for ((of, check), counts) in &found.checks {
         for (status, count) in [("success", counts.passed), ("error", counts.failed)] {
             page.value(name, &[("type", of), ("name", check), ("status", status)], count);

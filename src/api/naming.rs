@@ -74,7 +74,8 @@ impl Naming {
             None => Ok(Some(name)),
             Some(other) => Err(Status::permission_denied(format!(
                 "quorate: the request names two keyspaces, {name:?} and {other:?}; the port, \
-                 quorate-keyspace header, host name and client certificate must agree"
+                 quorate-keyspace header, host name and client certificate can each select a \
+                 keyspace, and must not select different ones"
             ))),
         }
     }

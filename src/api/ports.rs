@@ -148,7 +148,8 @@ pub fn metrics(page: &mut Page) {
     family(
         "quorate_connections_refused_total",
         Type::Counter,
-        "Connections closed at once because there was no file descriptor for them.",
+        "Number of incoming connections closed immediately because this member was short of file \
+         descriptors.",
         Room::refused,
     );
 }

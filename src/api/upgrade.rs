@@ -70,11 +70,13 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
     page.one(
         "quorate_cluster_version",
         Type::Gauge,
-        "The cluster version: which log commands, peer messages and disk formats members may use.",
+        "The current cluster version. It determines which Raft log commands, peer messages and \
+         disk formats the members may use.",
         u64::from(root.version.0),
     );
     let name = "quorate_member_supported_cluster_version";
-    let help = "The newest cluster version that a member supports, with its release as a label.";
+    let help = "The newest cluster version that each member supports. The labels give the \
+                member's ID and its Quorate release.";
     page.family(name, Type::Gauge, help);
     for &id in root.members.keys() {
         if let Some(release) = node.release_of(id) {

@@ -549,7 +549,11 @@ impl GroupState {
         let leaves = change.changes.is_empty();
         let verdict = match (root, decode_context(&change.context)) {
             (Some(_), None) if !change.context.is_empty() => {
-                return Err(self.unknown_entry(entry, "the entry is an unknown membership change"));
+                return Err(self.unknown_entry(
+                    entry,
+                    "the entry contains a kind of membership change that this release does not \
+                     know",
+                ));
             }
             (Some(place), None) if leaves => {
                 if let Some(conf) = &next {
@@ -724,7 +728,10 @@ impl Applier {
         for info in state.keyspace.view().leases()? {
             if info.granted > state.meta.applied {
                 // No leader could ever end it: see `LeaseLeader`.
-                let found = format!("lease {} granted by log entry {}", info.id, info.granted);
+                let found = format!(
+                    "lease {}, granted by log entry {}, which has not been applied",
+                    info.id, info.granted
+                );
                 let path = self.store.path();
                 return Err(StorageError::corrupt(
                     path,

@@ -165,8 +165,8 @@ pub enum BootError {
     /// There is a log, and a store whose checkpoints are all lost but the empty one it was born
     /// with.
     #[error(
-        "{path}: a WAL exists, but the store has no checkpoint to start from, because the store \
-         file's newest meta page (header) is lost. To recover, {}",
+        "{path}: the store file cannot be used because its newest meta page (header) is lost, \
+         and the WAL alone is not enough to start from. To recover, {}",
         REMEDY
     )]
     StoreEmpty { path: PathBuf },

@@ -82,7 +82,8 @@ impl fmt::Display for DiskReport {
             let bytes = self.checkpoint_lacks_bytes;
             write!(
                 f,
-                "the next checkpoint of the store is held back until {bytes} more bytes are free; "
+                "the next checkpoint (flush to the store file) is postponed until {bytes} more \
+                 bytes are free; "
             )?;
         }
         match self.is_left_behind {

@@ -72,8 +72,8 @@ impl fmt::Display for CatchingUp {
         let waits = match self.has_leader {
             true => "it is applying the leader's log",
             false => {
-                "it has no leader. Start a quorum of members, and check the log for refused peer \
-                 connections"
+                "it has no leader. Make sure that a quorum of members is running, and check the \
+                 log for refused peer connections"
             }
         };
         write!(

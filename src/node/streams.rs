@@ -195,7 +195,8 @@ impl Streams {
         tracing::warn!(
             "remote-peer-id" = %peer,
             refusal = ?refusal,
-            "rejected messages from a peer that was removed or has a different data directory"
+            "rejected messages from a peer that was removed from the cluster or whose data \
+             directory was replaced"
         );
         if let Some(peers) = self.peers.get() {
             peers.remove_peer(peer);
@@ -339,8 +340,9 @@ impl Streams {
                 "remote-peer-id" = %peer,
                 "local-member-id" = %self.node,
                 error = %refusal,
-                "a peer rejected this member as removed or as having a replaced data directory. \
-                 This member will stop if most of the other members also reject it"
+                "a peer rejected this member, reporting that this member was removed or that its \
+                 data directory was replaced. This member will stop if most of the other members \
+                 also reject it"
             );
         }
         most

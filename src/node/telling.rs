@@ -137,7 +137,8 @@ impl Teller {
             ),
             News::ProposalDropped { from } => tracing::warn!(
                 "remote-peer-id" = %from,
-                "dropped a forwarded proposal that cannot be decoded or needs a newer cluster version"
+                "dropped a forwarded proposal from a peer: the proposal cannot be decoded or \
+                 needs a newer cluster version"
             ),
             News::MemberAdded(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
@@ -263,8 +264,8 @@ impl Teller {
                 "remote-peer-id" = %peer,
                 "log-ends-at" = last.0,
                 "had-acknowledged" = acked.0,
-                "a member's data directory is an older copy that lacks acknowledged log entries; \
-                 remove the member and add it again"
+                "a member's data directory is an older copy: the member has lost log entries \
+                 that it had acknowledged. Remove that member and add it again"
             ),
             Note::TermLeap { from, term } => {
                 if let Some(Told { left_out }) = self.leaps.again(self.clock.now()) {

@@ -122,9 +122,10 @@ impl Observer {
         }
         if !no_quorum.is_empty() {
             reasons.push(format!(
-                "member {member} holds a replica of {}, and those replicas have no quorum. \
-                 Restart the unreachable members. If they are permanently lost, run `quorate ctl \
-                 keyspace delete NAME --now` and restore the keyspace from a backup",
+                "member {member} holds a replica of {}, and those replicas have no quorum \
+                 because too many of their members are unreachable. Restart those members. If they \
+                 are permanently lost, run `quorate ctl keyspace delete NAME --now` and restore \
+                 the keyspace from a backup",
                 list(&no_quorum)
             ));
         }
@@ -168,7 +169,10 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
     keyspaces.retain(|(_, state)| *state != State::Healthy);
     // Every member picks the same ones, so the limit holds for the whole cluster.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
-    let help = format!("1 for each keyspace that is not healthy; only the worst {LABELLED_MAX}.");
+    let help = format!(
+        "1 for each unhealthy keyspace. At most {LABELLED_MAX} keyspaces are listed, those in \
+         the worst state."
+    );
     page.family(UNHEALTHY_METRIC, Type::Gauge, &help);
     for (name, state) in keyspaces.into_iter().take(LABELLED_MAX) {
         page.value(UNHEALTHY_METRIC, &[("keyspace", name), ("state", label(state))], 1);

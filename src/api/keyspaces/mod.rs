@@ -135,8 +135,8 @@ impl Keyspaces for KeyspacesService {
         let mut urls = members.iter().flat_map(|member| &member.client_urls);
         if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
             let why = format!(
-                "quorate: the host name of keyspace {name:?} conflicts with the member client URL \
-                 {url}; choose another keyspace name"
+                "quorate: keyspace {name:?} would get a host name under --keyspace-domain that a \
+                 member already uses in its client URL {url}; choose another keyspace name"
             );
             return Err(Status::invalid_argument(why));
         }

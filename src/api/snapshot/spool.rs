@@ -62,8 +62,8 @@ impl Spool {
         let free = self.disk.free_bytes(&self.dir).map_err(text)?;
         if free < needed {
             return Err(format!(
-                "buffering the keyspace's export needs {} MiB free in the directory {}, which has \
-                 {} MiB",
+                "not enough disk space to buffer a keyspace for the snapshot: {} MiB must be \
+                 free in the directory {}, but only {} MiB are free",
                 needed.div_ceil(1 << 20),
                 self.dir.display(),
                 free >> 20
@@ -122,7 +122,7 @@ impl Section {
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), String> {
         if bytes.len() as u64 > self.remaining() {
             return Err(
-                "the keyspace export is larger than the size that the sending member announced"
+                "another member sent more keyspace data for the snapshot than it had announced"
                     .into(),
             );
         }

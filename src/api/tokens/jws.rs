@@ -57,7 +57,12 @@ impl Jws {
         let jws = Jws { method: name, keys: Keys::new(name, method, private, public)? };
         if !matches!(jws.keys, Keys::Pair { private: None, .. }) {
             let trial = jws.sign(&json!({})).and_then(|token| jws.verify(&token));
-            trial.ok_or_else(|| format!("priv-key cannot sign a valid {name} token"))?;
+            trial.ok_or_else(|| {
+                format!(
+                    "a test {name} token could not be signed with priv-key and verified; check \
+                     the key file"
+                )
+            })?;
         }
         Ok(jws)
     }
@@ -166,7 +171,11 @@ impl Keys {
         }
         if secret.len() < hash.bytes() {
             let (bytes, advised) = (secret.len(), hash.bytes());
-            tracing::warn!(bytes, advised, "the JWT secret is short and may be guessed");
+            tracing::warn!(
+                bytes,
+                advised,
+                "the JWT secret is short and may be guessed; use a longer secret"
+            );
         }
         let algorithm = match hash {
             Hash::Sha256 => hmac::HMAC_SHA256,

@@ -51,13 +51,13 @@ fn long_reads(page: &mut Page, lanes: &Lanes) {
         (
             "quorate_long_reads_waiting",
             Type::Gauge,
-            "Number of long reads that are queued because of the concurrency limit.",
+            "Number of long reads (large ranges, hashes and streamed responses) that are queued because too many are already running.",
             waiting as u64,
         ),
         (
             "quorate_long_reads_refused_total",
             Type::Counter,
-            "Number of long reads refused because the queue was full, the wait timed out, or sorting exceeded its memory limit.",
+            "Number of long reads (such as large ranges) that were refused because their queue was full, they waited too long, or sorting the result needed too much memory.",
             count(&counters.refused),
         ),
         (
@@ -73,7 +73,7 @@ fn long_reads(page: &mut Page, lanes: &Lanes) {
         "quorate_long_read_turns_total",
         "quorate_long_read_time_slices_total",
         Type::Counter,
-        "Number of time slices, about 0.5 ms each, that long reads have used.",
+        "Time spent running long reads (such as large ranges), counted in slices of about 0.5 ms.",
         count(&counters.turns),
     );
 }
@@ -120,7 +120,7 @@ impl Metrics {
         page.one(
             "quorate_checkpoint_missing_bytes",
             Type::Gauge,
-            "Additional bytes of disk space that a postponed checkpoint needs; 0 if none is postponed.",
+            "Bytes of disk space to free before the next checkpoint (flush to the store file) can run; 0 if no checkpoint is waiting for space.",
             report.checkpoint_lacks_bytes,
         );
     }
@@ -148,7 +148,7 @@ impl Metrics {
         page.family(
             name,
             Type::Counter,
-            "Bytes written to disk, by cause: log (the WAL), or store pages changed by requests, compaction or defragmentation.",
+            "Bytes written to disk, by cause: WAL writes (log), or store file writes caused by requests, compaction or defragmentation.",
         );
         for (cause, bytes) in [
             ("log", self.wal_bytes.load(Ordering::Relaxed)),
@@ -161,7 +161,7 @@ impl Metrics {
         histogram(
             page,
             "etcd_disk_backend_commit_duration_seconds",
-            "The latency distributions of writing and syncing one batch of a store checkpoint.",
+            "The latency distributions of writing and syncing one batch of pages to the store file during a checkpoint.",
             &self.backend_commit,
         );
         histogram(
@@ -195,7 +195,7 @@ impl Metrics {
             (
                 "quorate_keyspaces_awake",
                 Type::Gauge,
-                "Number of keyspaces on this member that are not quiesced, including the default keyspace.",
+                "Number of active keyspaces on this member, including the default keyspace. Idle keyspaces whose Raft heartbeats are paused (quiesced) are not counted.",
                 &self.awake_groups,
             ),
             (
@@ -252,13 +252,13 @@ impl Metrics {
             (
                 "etcd_mvcc_txn_total",
                 Type::Counter,
-                "Total number of revisions with more than one change.",
+                "Total number of revisions that changed more than one key.",
                 so_far.txns,
             ),
             (
                 "etcd_debugging_mvcc_total_put_size_in_bytes",
                 Type::Gauge,
-                "The total size of the keys and values put.",
+                "Total bytes of the keys and values written by puts.",
                 so_far.put_bytes,
             ),
             (

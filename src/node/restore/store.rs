@@ -156,8 +156,8 @@ impl StoreSource {
         if undecided > 0 {
             self.warnings.push(format!(
                 "the last {undecided} WAL entries are included although the member had not \
-                 recorded them as committed. The cluster may already have acknowledged those \
-                 writes to clients"
+                 recorded them as committed, because the cluster may already have acknowledged \
+                 those writes to clients"
             ));
         }
         if entries > 0 {
