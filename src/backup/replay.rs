@@ -82,7 +82,9 @@ impl Replay {
         let base = snapshot.keyspace_meta(group)?;
         target.compact_revision = target.compact_revision.max(base.compact_revision);
         if target.compact_revision > target.revision || base.revision > target.revision {
-            return Err(snapshot.wrong("meta", "a revision no later than the one to restore"));
+            return Err(
+                snapshot.wrong("meta", "a snapshot revision no later than the revision to restore")
+            );
         }
         let bucket = bucket_of(group, "key");
         Ok(Replay {

@@ -145,7 +145,7 @@ impl Reader {
             return Err(self.corrupt(
                 id,
                 "a page that ends within the file",
-                "a page that extends past its end",
+                "a page that extends past the end of the file",
             ));
         }
         if header.overflow > 0 {
@@ -277,7 +277,7 @@ impl Cursor {
             return Err(self.reader.corrupt(
                 id,
                 "a child page",
-                "a page that overlaps an ancestor page",
+                "a page that overlaps one of the pages above it in the tree",
             ));
         }
         if page.count == 0 {

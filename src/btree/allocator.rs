@@ -533,7 +533,7 @@ impl StoredMap {
             INDEX_MAGIC,
             meta.chunks as u32,
             &index,
-            "a free-space map index with chunk count",
+            "a free-space map index whose chunk count is",
         )?;
         for chunk in 0..meta.chunks as usize {
             let at = PageRef::decode(&image[HEADER_BYTES + PageRef::BYTES * chunk..]);

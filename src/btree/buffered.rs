@@ -122,8 +122,10 @@ impl Buffered {
     }
 
     fn damaged(&self) -> StorageError {
-        let expected =
-            format!("a live key in Raft group {} for a buffered update", self.tree.group());
+        let expected = format!(
+            "an existing key in Raft group {} to apply a buffered update to",
+            self.tree.group()
+        );
         self.tree.view().pager().corrupt(0, expected, "none".into())
     }
 }

@@ -154,7 +154,8 @@ fn read_below(
             _ => None,
         };
         if known.is_none() {
-            let found = format!("entry {i} of the catalogue page is {key:02x?}");
+            let found =
+                format!("the unrecognized key {key:02x?} in entry {i} of the catalogue page");
             return Err(pager.corrupt(
                 at.offset(),
                 "a tree root or Raft group metadata".into(),

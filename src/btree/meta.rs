@@ -117,13 +117,15 @@ impl Meta {
         let crc = crc32fast::hash(&bytes[..CRC_AT]);
         if crc != u32_at(bytes, CRC_AT) {
             return Err(format!(
-                "CRC {crc:08x} instead of the recorded {:08x}",
+                "a meta page with CRC {crc:08x} instead of the recorded {:08x}",
                 u32_at(bytes, CRC_AT)
             ));
         }
         let (format, page_bytes) = (u32_at(bytes, 8), u32_at(bytes, 12));
         if !(1..=FORMAT).contains(&format) || page_bytes as usize != PAGE_BYTES {
-            return Err(format!("unsupported format {format} with pages of {page_bytes} bytes"));
+            return Err(format!(
+                "unsupported format {format} with a page size of {page_bytes} bytes"
+            ));
         }
         let word = |i: usize| u64_at(bytes, 16 + 8 * i);
         let reference = |at: usize| Some(PageRef::decode(&bytes[at..])).filter(|r| r.page != 0);
@@ -147,7 +149,10 @@ impl Meta {
             return Err(format!("out-of-range checkpoint number {}", meta.checkpoint));
         }
         if meta.page() != page {
-            return Err(format!("checkpoint {} in the wrong meta page", meta.checkpoint));
+            return Err(format!(
+                "checkpoint {} in the wrong one of the two meta pages",
+                meta.checkpoint
+            ));
         }
         Ok(meta)
     }

@@ -75,7 +75,7 @@ impl Pager {
         let pages = self.file_pages.load(Ordering::Acquire);
         let end = at.page.checked_add(u64::from(at.pages));
         if at.page < 2 || at.pages == 0 || end.is_none_or(|end| end > pages) {
-            let found = format!("a reference to {} pages from page {}", at.pages, at.page);
+            let found = format!("a reference to {} pages starting at page {}", at.pages, at.page);
             return Err(self.corrupt(at.offset(), format!("an extent below page {pages}"), found));
         }
         let mut buf = vec![0; at.pages as usize * PAGE_BYTES];

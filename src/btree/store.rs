@@ -444,8 +444,10 @@ pub(super) fn read_metas(
         return Err(StorageError::corrupt(file.path(), 0, "a valid meta page", found));
     };
     if newest.high > pages {
-        let expected =
-            format!("{} pages, as recorded by checkpoint {}", newest.high, newest.checkpoint);
+        let expected = format!(
+            "a file of at least {} pages, as recorded by checkpoint {}",
+            newest.high, newest.checkpoint
+        );
         let end = pages * PAGE_BYTES as u64;
         return Err(StorageError::corrupt(file.path(), end, expected, "the end of the file"));
     }

@@ -111,7 +111,8 @@ pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
 impl Verifier<'_> {
     fn compare(&mut self, at: &PageRef, what: &str, noted: u64, found: u64) {
         if noted != found {
-            let line = format!("found {found} {what}, but {noted} are recorded");
+            let line =
+                format!("found {found} {what}, but the count recorded for that subtree is {noted}");
             self.report.problem(at.offset(), line);
         }
     }
@@ -141,8 +142,8 @@ impl Verifier<'_> {
         let inside = self.store.pager.file_pages.load(std::sync::atomic::Ordering::Acquire);
         if at.page < META_PAGES || pages.end > inside {
             let line = format!(
-                "pages {pages:?} are referenced, but are not data pages of this file of {inside} \
-                 pages"
+                "a reference points to pages {pages:?}, which are not all data pages (the file \
+                 has {inside} pages)"
             );
             self.report.problem(at.offset(), line);
             return false;
@@ -221,8 +222,11 @@ impl Verifier<'_> {
             self.report.problem(page * PAGE_BYTES as u64, format!("page {page} {what}"));
         }
         if map.used.count() != meta.used {
-            let line =
-                format!("{} pages are in use, but {} are recorded", map.used.count(), meta.used);
+            let line = format!(
+                "the free-space map marks {} pages as in use, but the meta page records {}",
+                map.used.count(),
+                meta.used
+            );
             self.report.problem(0, line);
         }
         Ok(())

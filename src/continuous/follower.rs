@@ -108,8 +108,13 @@ async fn attempt(
     };
     follower.check_identity(&head)?;
     if head.revision < stored.revision {
-        return Err(follower
-            .diverged(&format!("the cluster is only at revision {}", head.revision), &stored));
+        return Err(follower.diverged(
+            &format!(
+                "the cluster is behind the backup: the keyspace is only at revision {}",
+                head.revision
+            ),
+            &stored,
+        ));
     }
     let permit = shared.proofs.acquire().await;
     let resumed = if resumes { follower.resume(&stored).await? } else { None };

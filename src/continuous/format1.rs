@@ -146,7 +146,7 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
             chain.check_whole()?;
             let after = next.map(|next| format!(" and {}", describe(next))).unwrap_or_default();
             return Err(Error::Refused(format!(
-                "{} is not covered by the backup; nearest covered: {}{after}",
+                "{} is not covered by the backup; the nearest times that are covered: {}{after}",
                 format_time(from_ms),
                 describe(last)
             )));

@@ -152,7 +152,7 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
         let object = Name::Base { keyspace, base }.within(&history.name);
         if !history.bases.contains_key(&(keyspace, base)) {
             return Err(Error::Damaged(format!(
-                "{object}, a base snapshot of keyspace {need}, is missing"
+                "base snapshot {object} of keyspace {need} is missing from the backup"
             )));
         }
         if !imported.contains(&location.scratch.join(base::scratch_name(&object))) {

@@ -220,8 +220,10 @@ impl Journal {
         let keyspace = &self.state.keyspaces[&id];
         if let Some(stall) = &keyspace.stall {
             if had_failed && stall.since_ms > 0 {
-                self.messages
-                    .push(format!("keyspace {} is being backed up again", keyspace.settings.name));
+                self.messages.push(format!(
+                    "keyspace {} is being backed up again after an interruption",
+                    keyspace.settings.name
+                ));
             }
             self.record(id, Entry::Covered(()), now);
         }

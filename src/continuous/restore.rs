@@ -102,7 +102,7 @@ pub(super) async fn choose_history(
         let (from, until) = (format_time(history.began() * 1000), format_time(history.until_ms()));
         let _ = write!(
             message,
-            "\n  {}: cluster {:x}, {from} to {until}",
+            "\n  {}: cluster {:x}, from {from} to {until}",
             history.name,
             history.cluster_id()
         );
@@ -230,7 +230,7 @@ async fn nearest(
     }
     Ok(match states.is_empty() {
         true => "the backup does not cover any point in time".to_string(),
-        false => format!("nearest covered: {}", states.join(" and ")),
+        false => format!("the nearest times that are covered: {}", states.join(" and ")),
     })
 }
 
@@ -370,7 +370,10 @@ async fn download(
             users: users.ok_or_else(|| {
                 Error::damaged(
                     &history.name,
-                    format!("the users of keyspace {name} are missing or invalid"),
+                    format!(
+                        "the backup's record of the auth users of keyspace {name} is missing or \
+                         invalid"
+                    ),
                 )
             })?,
         };

@@ -23,7 +23,7 @@ pub enum ConfChangeError {
     #[error("the configuration is not joint")]
     NotJoint,
     /// More than one voter would change without a joint configuration.
-    #[error("more than one voter changes in a single step")]
+    #[error("changing more than one voter at a time requires a joint configuration")]
     TooManyVoters,
     /// Nobody would be left to vote.
     #[error("no voter is left")]
@@ -117,20 +117,22 @@ fn edit(conf: &mut ConfState, change: &ConfChange) -> Result<(), ConfChangeError
 pub fn check(conf: &ConfState) -> Result<(), &'static str> {
     let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next];
     if lists.iter().any(|list| !list.is_sorted_by(|a, b| a < b)) {
-        return Err("a list of members is not in order");
+        return Err(
+            "a member list in the Raft configuration is not sorted by ID or has duplicates",
+        );
     }
     if lists.iter().any(|list| list.first().is_some_and(|id| id.is_none())) {
         return Err("a member has no id");
     }
     if conf.voters.is_empty() && conf.is_joint() {
-        return Err("the incoming half of a joint configuration is empty");
+        return Err("the joint Raft configuration has old voters but no new voters");
     }
     let voter = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
     if conf.learners.iter().any(voter) {
         return Err("a learner votes");
     }
     if conf.learners_next.iter().any(|id| !conf.voters_outgoing.contains(id)) {
-        return Err("a learner-to-be does not vote in the outgoing half");
+        return Err("a member that is being demoted to learner is not among the old voters");
     }
     if conf.learners_next.iter().any(|id| conf.voters.contains(id)) {
         return Err("a learner-to-be stays a voter");

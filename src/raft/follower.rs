@@ -152,7 +152,7 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
         return accept(common, leader, index, fx);
     }
     if !meta.conf.members().contains(&common.id()) {
-        fx.push(ignored("this node is not in its configuration"));
+        fx.push(ignored("this member is not in the snapshot's member list"));
         return common.send(leader, MessageBody::SnapshotRefused { index }, fx);
     }
     common.installing = Some((leader, meta.clone()));

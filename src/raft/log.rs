@@ -35,7 +35,7 @@ impl LogSlice {
         entries: Vec<Entry>,
     ) -> Result<LogSlice, &'static str> {
         if (prev.0 == LogIndex::ZERO) != (prev.1 == Term::ZERO) {
-            return Err("only the place before the log has term 0");
+            return Err("the previous log index and its term must both be 0 or both be nonzero");
         }
         let (mut index, mut newest) = prev;
         for entry in &entries {

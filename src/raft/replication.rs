@@ -99,7 +99,7 @@ impl Leader {
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if index > common.log.last() {
-            let why = "it names an entry that was never sent";
+            let why = "the reply refers to a log index beyond the end of the leader's log";
             return fx.push(common.bad_message(from, "AppendReply", why));
         }
         peer.active = true;

@@ -35,7 +35,10 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
     members.remove(&identity.node);
     let others: Vec<Member> = members.into_values().collect();
     if others.is_empty() {
-        tracing::info!("--force-new-cluster has no effect: this is already the only member");
+        tracing::info!(
+            "--force-new-cluster has no effect: this member is already the only member of its \
+             cluster"
+        );
         return Ok(());
     }
     let alive = reachable(io, &others, identity.cluster).await;

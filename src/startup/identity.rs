@@ -35,8 +35,8 @@ pub(super) async fn check(
     let namesake = root.members.values().find(|other| other.name == config.name);
     if let (Some(row), Some(other)) = (renamed, namesake) {
         return Err(StartError::Identity(format!(
-            "{belongs}. That member is named \"{}\", but --name=\"{}\" is member {}: give each \
-             member its own --data-dir",
+            "{belongs}. That member is named \"{}\", but --name=\"{}\" is the name of a different \
+             member, {}: give each member its own --data-dir",
             row.name, other.name, other.id
         )));
     }
@@ -51,8 +51,10 @@ pub(super) async fn check(
 
     let mut differences = Vec::new();
     if let Some(row) = renamed {
-        differences
-            .push(format!("--name={} (the member is renamed from {})", config.name, row.name));
+        differences.push(format!(
+            "--name={} (the member is renamed; its previous name was {})",
+            config.name, row.name
+        ));
     }
     // What would be discovered now says nothing about then.
     let is_told = config.state == ClusterState::New && !config.uses_discovery;

@@ -48,7 +48,9 @@ pub(super) async fn find_place(
         for url in urls {
             match roster::ask(io, &url.address()).await {
                 Ok(roster) if roster.members.is_empty() => {
-                    failures.push(format!("{url} has not received the member list yet"));
+                    failures.push(format!(
+                        "the member at {url} has not received the cluster's member list yet"
+                    ));
                 }
                 Ok(roster) => {
                     let rows: Vec<Url> = roster.members.iter().flat_map(urls_of).collect();

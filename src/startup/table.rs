@@ -119,7 +119,10 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         ),
         (StoreFile::OneLevelUp, _) => refuse(
             RefusalKind::WrongLevel,
-            format!("there is no {dir}/member/snap/db, but there is {dir}/snap/db"),
+            format!(
+                "--data-dir is one level too deep: there is no {dir}/member/snap/db, but there is \
+                 {dir}/snap/db"
+            ),
             "set --data-dir one level higher, to the parent of the directory named \"member\"",
         ),
         (StoreFile::NewerFormat(format), _) => refuse(
@@ -146,10 +149,10 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
             None => Ok(Action::Serve),
             Some(newer) => refuse(
                 RefusalKind::WalElsewhere,
-                format!("the WAL in {wal} is an older copy of the one in {}", newer.path.display()),
+                format!("the WAL in {wal} is an older copy of the WAL in {}", newer.path.display()),
                 format!(
-                    "{}. If you rolled {dir} back to an older copy on purpose, delete its file \
-                     member/wal-dir to skip this check",
+                    "{}. If you rolled {dir} back to an older copy on purpose, delete the file \
+                     member/wal-dir in that directory to skip this check",
                     use_wal(found, newer)
                 ),
             ),
@@ -189,7 +192,7 @@ fn without_store(found: &Found) -> Result<Action, Refusal> {
     refuse(
         RefusalKind::StoreMissing,
         format!(
-            "{} holds {}, but there is no store in {}",
+            "{} holds {}, but there is no store in {} (the file member/snap/db)",
             wal.path.display(),
             describe(wal),
             found.data_dir.display()
@@ -242,7 +245,10 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
             format!("{dir} is an etcd data directory from a cluster with several members"),
             MIGRATE,
         ),
-        Err(why) => (format!("{dir} is an etcd data directory ({why})"), MIGRATE),
+        Err(why) => (
+            format!("{dir} is an etcd data directory that Quorate cannot take over ({why})"),
+            MIGRATE,
+        ),
     };
     refuse(RefusalKind::Etcd, cause, remedy)
 }
@@ -258,7 +264,7 @@ fn check_no_quorate_wal(found: &Found) -> Result<(), Refusal> {
 
 fn wal_elsewhere<T>(found: &Found, elsewhere: &WalDir) -> Result<T, Refusal> {
     let cause = format!(
-        "the WAL of {} is in {}, not in {}",
+        "the WAL of data directory {} is in {}, not in {}",
         found.data_dir.display(),
         elsewhere.path.display(),
         found.wal.path.display()
@@ -272,7 +278,8 @@ fn use_wal(found: &Found, wal: &WalDir) -> String {
         false => format!("start with --wal-dir={}", wal.path.display()),
     };
     format!(
-        "{flag}, or empty {} and move the files of the member's current WAL into it",
+        "{flag}. Alternatively, empty the directory {} and move the member's current WAL files \
+         there",
         found.wal.path.display()
     )
 }

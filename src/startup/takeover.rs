@@ -147,7 +147,11 @@ pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
             kept.display()
         ),
         Err(error) => {
-            tracing::warn!(%error, "cannot rename the original etcd files after the takeover")
+            tracing::warn!(
+                %error,
+                "took over an etcd data directory, but cannot rename the directory with the \
+                 original etcd files; the member does not need those files"
+            )
         }
     }
 }

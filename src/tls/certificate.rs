@@ -53,7 +53,10 @@ pub enum Why {
     #[error("tls: certificate signed by unknown authority")]
     UnknownAuthority,
     /// A CA has the issuer's name, but the signature is not its own.
-    #[error("tls: certificate signed by unknown authority: the CA {issuer:?} has a different key")]
+    #[error(
+        "tls: certificate signed by unknown authority: the CA {issuer:?} has the same name as the \
+         certificate's issuer, but has a different key"
+    )]
     OtherKey { issuer: String },
     /// A certificate further up the chain may not issue this one.
     #[error("tls: certificate issuer {name:?} is refused: {reason}")]
@@ -76,7 +79,9 @@ pub enum Why {
 /// How far what it covers is from what it should.
 fn covered(wanted: &str, covers: &[String]) -> String {
     match covers {
-        [] => format!("no name, not for {wanted} (it needs a subject alternative name)"),
+        [] => {
+            format!("no name, not for {wanted} (add a subject alternative name to the certificate)")
+        }
         _ => format!("{}, not {wanted}", covers.join(", ")),
     }
 }

@@ -97,7 +97,8 @@ impl Side {
             let prefix = if port == Port::Peers { "peer-" } else { "" };
             return Err(format!(
                 "--{prefix}client-cert-auth cannot verify the self-signed certificates of \
-                 --{prefix}auto-tls: set --{prefix}trusted-ca-file or remove one of the two flags"
+                 --{prefix}auto-tls: set --{prefix}trusted-ca-file, or remove either \
+                 --{prefix}client-cert-auth or --{prefix}auto-tls"
             ));
         }
         let files = Files::open(options, &provider)?;

@@ -192,8 +192,11 @@ impl Verifier {
         let leaf = leaf.ok_or(CertificateError::ApplicationVerificationFailure)?;
         let key = leaf.public_key.as_ref().map_err(|_| CertificateError::BadEncoding)?;
         handshake::verify(version, key, message, signed).inspect_err(|_| {
-            let why =
-                Why::Invalid("the handshake is not signed with the certificate's key".to_string());
+            let why = Why::Invalid(
+                "the TLS handshake is not signed with the private key that belongs to the \
+                     certificate"
+                    .to_string(),
+            );
             self.refused.get_or_init(|| Refused::new(Some(leaf), why));
         })?;
         Ok(HandshakeSignatureValid::assertion())

@@ -229,8 +229,8 @@ pub enum Refusal {
     WrongMember { wanted: NodeId, local: NodeId },
     /// The other side says that it is this very member.
     #[error(
-        "peer uses the member ID {id}, which is either invalid or the same as the ID of the \
-         member that accepted the connection"
+        "the connecting peer uses the member ID {id}, which is invalid or is the receiving \
+         member's own ID"
     )]
     OwnId { id: NodeId },
     #[error("the member {id} has been permanently removed from the cluster")]
@@ -244,12 +244,15 @@ pub enum Refusal {
     )]
     IncarnationMismatch { id: NodeId, expected: Mark, found: Mark },
     /// The right id, and no proof of it.
-    #[error("peer claiming to be member {id} failed the identity check")]
+    #[error(
+        "peer claiming to be member {id} failed the identity check: the peer could not prove that \
+         it has that member's data directory"
+    )]
     Unproven { id: NodeId },
     /// A member that has published nothing has to be met at its own address first.
     #[error(
-        "member {id} is new, and its connections are refused until it has been verified at its \
-         peer URL"
+        "member {id} is new, so its connections are refused until the receiving member has \
+         reached it at its peer URL"
     )]
     NotMet { id: NodeId },
     /// The same cluster ID, but the two members did not start from the same data.

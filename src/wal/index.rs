@@ -233,7 +233,10 @@ impl GroupIndex {
         live: &mut Live,
     ) -> Result<(), &'static str> {
         if self.last().0.checked_add(1) != Some(first.0) {
-            return Err("entries that do not continue the log");
+            return Err(
+                "entries that do not continue the log: their first index does not follow the \
+                 log's last index",
+            );
         }
         if self.terms.back().is_none_or(|(_, newest)| *newest != term) {
             self.terms.push_back((first, term));
@@ -254,14 +257,16 @@ impl GroupIndex {
         live: &mut Live,
     ) -> Result<(), &'static str> {
         if index <= self.start.0 || index > self.last() {
-            return Err("a copy of an entry that is not in the Raft log");
+            return Err("a relocated log entry whose index is outside the Raft log");
         }
         live.add(slot);
         let old = if index <= self.base {
             self.kept.insert(index, (term, slot)).map(|(_, old)| old)
         } else {
             if self.term(index) != Some(term) {
-                return Err("a copy of an entry with a different term");
+                return Err(
+                    "a relocated log entry whose term differs from the original entry's term",
+                );
             }
             let at = (index.0 - self.base.0 - 1) as usize;
             Some(std::mem::replace(&mut self.slots[at], slot))
@@ -296,7 +301,10 @@ impl GroupIndex {
             return Err("a compaction outside the Raft log");
         }
         if self.term(index).is_some_and(|known| known != term) {
-            return Err("a compaction whose term does not match the entry's");
+            return Err(
+                "a log compaction record whose term does not match that of the log entry at its \
+                 index",
+            );
         }
         let needed = self.kept.split_off(&index.next());
         let gone = std::mem::replace(&mut self.kept, needed);

@@ -176,7 +176,9 @@ pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
     }
     let count = u32_at(payload, 16) as usize;
     let covered = count.checked_mul(RUN_ROW_BYTES).and_then(|t| t.checked_add(RUN_FIXED_BYTES));
-    covered.filter(|c| *c <= payload.len()).ok_or("an entry list longer than its record")
+    covered
+        .filter(|c| *c <= payload.len())
+        .ok_or("a list of log entries that is longer than the WAL record that holds it")
 }
 
 /// A record understood.
@@ -276,18 +278,24 @@ impl<'a> Run<'a> {
             return Err("an empty entry list");
         }
         if run.first.0.saturating_add(rows.len() as u64) > INDEX_MAX {
-            return Err("an entry list whose indexes are out of range");
+            return Err("a list of log entries whose indexes are out of range");
         }
         let mut left = run.data.len();
         for row in rows {
             let bytes = u32_at(row, 1) as usize;
             EntryKind::of_number(row[0]).ok_or("an entry of unknown kind")?;
-            left = left.checked_sub(bytes).ok_or("an entry list with too little data")?;
+            left = left
+                .checked_sub(bytes)
+                .ok_or("a list of log entries with less data than its entry sizes add up to")?;
             if bytes > ENTRY_DATA_BYTES_MAX {
                 return Err("an oversized entry");
             }
         }
-        if left == 0 { Ok(run) } else { Err("an entry list with too much data") }
+        if left == 0 {
+            Ok(run)
+        } else {
+            Err("a list of log entries with more data than its entry sizes add up to")
+        }
     }
 
     /// Verifies the data of every entry; the offset in the segment of the first bad one.

@@ -230,7 +230,7 @@ impl Loaded {
                 if let Logged::Release { oldest: later } = record {
                     if later < oldest || later > self.header.sequence {
                         let expected = format!(
-                            "a release record for a segment from {oldest} to {}",
+                            "a segment-release record with a segment number from {oldest} to {}",
                             self.header.sequence
                         );
                         return Err(self.damaged(offset, expected, &later.to_string()));
@@ -362,7 +362,8 @@ impl Replay {
                 let (bytes, seed) = (&tail.bytes, tail.segment.seed);
                 let end = tail.segment.end as usize;
                 if let Some(later) = find_head(bytes, seed, end, self.next_batch + 1) {
-                    let expected = format!("a valid batch before the one at offset {later}");
+                    let expected =
+                        format!("a valid batch (a later batch follows at offset {later})");
                     return Err(tail.damaged(invalid.offset, expected, invalid.what));
                 }
             }

@@ -200,7 +200,12 @@ impl Header {
         if in_order && bounds_make_sense && counts_make_sense {
             return Ok(());
         }
-        Err(damage(path, 0, "a consistent segment header", "values out of range or out of order"))
+        Err(damage(
+            path,
+            0,
+            "a consistent segment header",
+            "header fields that are out of range or out of order",
+        ))
     }
 }
 

@@ -52,7 +52,11 @@ impl Follower<'_> {
                 return Ok(None);
             }
             Some(_) => {
-                return Err(self.diverged("the hash of the keyspace's history differs", stored));
+                return Err(self.diverged(
+                    "the hash of the keyspace's history differs between the cluster and the \
+                     backup",
+                    stored,
+                ));
             }
             None => return Ok(None),
         }
@@ -74,9 +78,11 @@ impl Follower<'_> {
             yield_now().await;
         }
         if digest != stored.digest {
-            return Err(
-                self.diverged("the most recent revisions contain different changes", stored)
-            );
+            return Err(self.diverged(
+                "the most recent revisions contain different changes in the cluster than in \
+                     the backup",
+                stored,
+            ));
         }
         self.update(|progress| {
             (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
@@ -112,7 +118,7 @@ impl Follower<'_> {
         self.shared.journal(|journal, now| {
             if let Some(liveness) = journal.liveness.get_mut(&self.id) {
                 liveness.problem.get_or_insert_with(|| {
-                    "the keyspace's base snapshot is in progress".to_string()
+                    "the keyspace's base snapshot is still being taken".to_string()
                 });
             }
             if stored.base.is_some() {

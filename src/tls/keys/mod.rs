@@ -105,7 +105,11 @@ impl Curve {
     /// `oid` is `None` if the key spells out the parameters of its curve.
     fn named(oid: Option<ObjectIdentifier>) -> Result<Curve, String> {
         let advice = "use P-256, P-384 or P-521";
-        let oid = oid.ok_or_else(|| format!("the key does not name its curve; {advice}"))?;
+        let oid = oid.ok_or_else(|| {
+            format!(
+                "the EC key does not name its curve (it has explicit curve parameters); {advice}"
+            )
+        })?;
         let name = match oid.to_string().as_str() {
             "1.2.840.10045.3.1.7" => return Ok(Curve::P256),
             "1.3.132.0.34" => return Ok(Curve::P384),

@@ -38,7 +38,8 @@ pub fn verify(
         if !search.extend(&mut path) {
             if search.tried > ISSUERS_TRIED_MAX {
                 let text = format!(
-                    "the certificate chain has more than {ISSUERS_TRIED_MAX} possible issuers"
+                    "gave up verifying the certificate chain after trying {ISSUERS_TRIED_MAX} \
+                     possible issuers"
                 );
                 return Err(Why::Invalid(text));
             }
@@ -163,7 +164,8 @@ fn check_issuer(
     }
     match extensions.path_length_max {
         Some(max) if below > max as usize => Err(format!(
-            "the issuer's path length constraint allows {max} intermediate CAs, not {below}"
+            "the issuer's path length constraint allows {max} intermediate CAs, not {below} as in \
+             this chain"
         )),
         _ => Ok(()),
     }
