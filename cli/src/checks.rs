@@ -76,7 +76,8 @@ impl Checks<'_> {
     fn warn_of_default(&mut self, name: &str) {
         let (text, defaults) = (self.typed.value(name), Typed::default());
         let default = defaults.value(name);
-        self.warnings.push(format!("--{name}={text} means the default, which is {default}"));
+        self.warnings
+            .push(format!("--{name}={text} selects the default value, which is {default}"));
     }
 
     pub fn switch(&mut self, name: &str) -> bool {
@@ -162,7 +163,10 @@ impl Checks<'_> {
                     "--{flag}: {url} has no host: add one at which this member can be reached"
                 ));
             } else if url.is_unspecified() {
-                self.warnings.push(format!("--{flag}: other machines cannot connect to {url}"));
+                self.warnings.push(format!(
+                    "--{flag}: other machines cannot connect to {url}, which is a wildcard \
+                     address. Advertise this machine's IP address or host name instead"
+                ));
             }
         }
         list

@@ -196,8 +196,8 @@ impl Config {
                 let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
                 match dirs.any(|dir| dir.join("member/snap/db").exists()) {
                     true => flags.warnings.push(format!(
-                        "{error} (ignored: the member has data, so --initial-cluster is not \
-                         used)"
+                        "{error} (this error is ignored: --initial-cluster is not used once the \
+                         member has data)"
                     )),
                     false => flags.wrong(error.0),
                 }
@@ -502,8 +502,9 @@ fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
             let count = text.parse::<u64>().ok().or_else(|| {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(
-                    "--auto-compaction-retention={text} keeps {count} revisions, because the \
-                     compaction mode is revision. To keep history for a duration, set \
+                    "--auto-compaction-retention={text} keeps {count} revisions: with \
+                     --auto-compaction-mode=revision, each nanosecond of a duration counts as one \
+                     revision. To keep history for a duration, set \
                      --auto-compaction-mode=periodic"
                 ));
                 Some(count)
@@ -576,7 +577,7 @@ fn gates(flags: &mut Checks<'_>) -> BTreeSet<&'static str> {
     if !idle.is_empty() {
         flags
             .warnings
-            .push(format!("feature gates without effect in quorate: {}", idle.join(", ")));
+            .push(format!("these feature gates have no effect in quorate: {}", idle.join(", ")));
     }
     open
 }

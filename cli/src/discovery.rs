@@ -214,8 +214,8 @@ impl Registry<'_> {
             if !found.iter().any(|pair| pair.key == own_key.as_bytes()) {
                 if found.len() == size {
                     return Err(format!(
-                        "discovery: cluster is full: {size} members registered under the prefix \
-                         {below} before this member"
+                        "discovery: cluster is full: {size} other members have already registered \
+                         under the discovery prefix {below}"
                     ));
                 }
                 self.write(&own_key, &own).await;

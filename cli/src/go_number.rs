@@ -38,7 +38,7 @@ pub fn yaml_integer(text: &str) -> Option<i128> {
 pub fn octal_warning(name: &str, text: &str) -> Option<String> {
     let (value, decimal) = (integer(text)?, text.parse::<i128>().ok()?);
     (value != decimal)
-        .then(|| format!("{name}: {text} is {value}, because a leading zero means octal"))
+        .then(|| format!("{name}: {text} is read as {value}, because a leading zero means octal"))
 }
 
 #[cfg(test)]

@@ -31,10 +31,10 @@ With `-w json`, the reporting commands print these objects:
 
 | command | fields |
 |---|---|
-| `diagnose` | `healthy`, `members`, `cluster_version`, `notes`, and `problems`, each with `kind`, `problem` and `remedy`. Match on `kind`; the texts may change |
-| `top` | One line per refresh, with `members`. Each has `endpoint`, `name` and `role`, and either `error` or `raft_lag` (entries), `puts_per_second`, `rpcs_per_second`, `read_seconds` (latency of one linearizable read), `fsync_p99_seconds`, `used_bytes`, `quota_bytes`, `alarms` and `memory_bytes`. A figure that was not measured is `null` |
-| `history` | `key`, `compact_revision`, and `events`, each with `type` (`PUT` or `DELETE`) and `kv`. Keys and values are base64, as in `get -w json` |
-| `du` | `revision`, `keys`, `bytes`, and `prefixes`, each with `prefix`, `keys` and `bytes` |
+| `diagnose` | A JSON object with `healthy`, `members` (a count), `cluster_version`, and the lists `notes` and `problems`. Each problem has the fields `kind`, `problem` and `remedy`. Scripts should match on `kind`, because the wording of the other two fields may change |
+| `top` | One JSON object per refresh, on one line, with a list `members`. Each member has `endpoint`, `name` and `role`. A member that could not be measured has `error`. The other members have `raft_lag` (in Raft entries), `puts_per_second`, `rpcs_per_second`, `read_seconds` (latency of one linearizable read), `fsync_p99_seconds`, `used_bytes`, `quota_bytes`, `alarms` and `memory_bytes`. A figure that was not measured is `null` |
+| `history` | A JSON object with `key`, `compact_revision` and a list `events`. Each event has `type` (`PUT` or `DELETE`) and `kv` (the key-value pair). Keys and values are base64-encoded, as in `get -w json` |
+| `du` | A JSON object with `revision`, the totals `keys` and `bytes`, and a list `prefixes`. Each entry of the list has `prefix` and that prefix's `keys` and `bytes` |
 ";
 
 const UTL_INTRO: &str = "\

@@ -106,13 +106,13 @@ pub struct Connection {
     /// User to authenticate as: NAME:PASSWORD, or NAME to be prompted for the password
     #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
     pub user: Option<Secret>,
-    /// Password for --user. If set, the whole value of --user is taken as the user name
+    /// Password for --user. If set, --user is read as a plain user name, not as NAME:PASSWORD
     #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     pub password: Option<Secret>,
     /// JWT to authenticate with instead of --user
     #[arg(long, global = true, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
     pub auth_jwt_token: Option<Secret>,
-    /// Keyspace to use. Without this flag, the endpoint's host name or port can select a keyspace; otherwise the default keyspace is used
+    /// Keyspace to use. Without this flag, the default keyspace is used, unless the server maps the endpoint's host name or port to another keyspace
     #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
     pub keyspace: Option<String>,
 }

@@ -20,7 +20,7 @@ pub struct Du {
     /// Character that separates the segments of a key
     #[arg(long, default_value = "/")]
     delimiter: char,
-    /// Number of key segments after PREFIX to group by
+    /// Group keys by this many segments after PREFIX, like the directory depth of Unix du
     #[arg(long, default_value_t = 2)]
     depth: usize,
     /// Maximum number of prefixes to show, largest first

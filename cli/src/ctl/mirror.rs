@@ -57,7 +57,7 @@ pub struct MakeMirror {
     /// User at the destination: NAME:PASSWORD, or NAME to be prompted for the password
     #[arg(long)]
     dest_user: Option<Secret>,
-    /// Password for --dest-user. If set, the whole value of --dest-user is taken as the user name
+    /// Password for --dest-user. If set, --dest-user is read as a plain user name, not as NAME:PASSWORD
     #[arg(long)]
     dest_password: Option<Secret>,
 }

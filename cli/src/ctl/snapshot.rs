@@ -92,17 +92,18 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     let missing = saved.missing()?;
     if !missing.is_empty() {
         return Ok(Some(format!(
-            "it lacks {}. Take another snapshot when the missing keyspaces are available, or \
-             from a member that hosts them. To restore this incomplete snapshot, pass \
-             --allow-incomplete",
+            "it lacks {}. Take another snapshot when the missing keyspaces are available, or from \
+             a member that hosts them. To restore this incomplete snapshot, pass \
+             --allow-incomplete to `snapshot restore`",
             MissingKeyspace::list(&missing)
         )));
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "{left_out} keyspaces are hosted on other members, and this member runs an older \
-             release that omits such keyspaces from snapshots. Take the snapshot from an upgraded \
-             member, or run `keyspace export` for each missing keyspace"
+            "{left_out} keyspaces are hosted on other members and were left out. This member runs \
+             an older release, whose snapshots contain only the keyspaces that the member hosts. \
+             Take the snapshot from an upgraded member, or run `keyspace export` for each missing \
+             keyspace"
         )
     }))
 }

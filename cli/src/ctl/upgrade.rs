@@ -79,8 +79,8 @@ impl Upgrade {
                 || status.message().starts_with("etcdserver: request timed out");
             match self {
                 Upgrade::Finalize if is_late => Status::aborted(
-                    "finalization timed out: a member does not respond, or there is no quorum. \
-                     Some members may already require the new version; run \"quorate ctl upgrade \
+                    "finalization timed out: a member does not respond, or there is no quorum. It \
+                     may already be too late to roll back some members; run \"quorate ctl upgrade \
                      status\" to check. Finalize again when all members are healthy",
                 ),
                 _ => status,

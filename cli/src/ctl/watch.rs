@@ -75,7 +75,10 @@ impl Watch {
             [_] | [_, _] => &args[..],
             // As in etcdctl.
             _ => {
-                eprintln!("Warning: watch has more than two arguments: only the first is used");
+                eprintln!(
+                    "Warning: watch was given more than two arguments: only the first is \
+                     used, as the key to watch"
+                );
                 &args[..1]
             }
         };

@@ -155,8 +155,8 @@ impl Backup {
                     let verified = verified.map_err(|error| format!("{name}: {error}"))?;
                     let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
                     Ok(Exit::print(format!(
-                        "history {}: the snapshot of revision {} and {} changes after it are \
-                         valid\n{}checked {} objects\n",
+                        "history {}: verified the base snapshot at revision {} and {} changes \
+                         made after that snapshot\n{}checked {} objects\n",
                         report.history,
                         default.base_revision,
                         default.revision - default.base_revision,
@@ -202,8 +202,8 @@ fn list(histories: &[HistoryListing]) -> Exit {
             );
             if base.format == 1 {
                 out.push_str(
-                    "  format 1: named keyspaces can be restored only to the time of \
-                              the base snapshot\n",
+                    "  format 1 (written by Quorate 0.1): named keyspaces can be restored only to \
+                     the time of the base snapshot (a full copy)\n",
                 );
             }
         }

@@ -181,8 +181,7 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     match user == 0 && owner != 0 {
         true => Err(format!(
             "directory {} belongs to user {owner}, who would be unable to read files that root \
-             writes there. Instead of root, run this command as that user (runuser -u NAME -- \
-             ...)",
+             writes there. Run this command as that user, not as root (runuser -u NAME -- ...)",
             data_dir.display()
         )),
         false => Ok(()),

@@ -117,8 +117,8 @@ fn open_members(
         let wal = wal_dirs.get(at).cloned().unwrap_or_else(|| data_dir.join("member/wal"));
         StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
             RestoreError::WalUnusable { wal, why } => format!(
-                "cannot use the WAL in {}: {why}. Omit this member's --data-dir, or run \
-                 `snapshot restore` on the store file {} with --ignore-wal",
+                "cannot use the WAL in {}: {why}. Either omit this member's --data-dir, or \
+                 restore from its store file alone: run `snapshot restore {} --ignore-wal`",
                 wal.display(),
                 store.display()
             ),
@@ -171,7 +171,7 @@ pub fn save(
         err += &format!(
             "Error: {} was saved, but it is incomplete: it lacks {}. To include the missing \
              keyspaces, add a --data-dir for the members that host them. To restore this \
-             incomplete snapshot, pass --allow-incomplete\n",
+             incomplete snapshot, pass --allow-incomplete to `snapshot restore`\n",
             file.display(),
             MissingKeyspace::list(&missing)
         );

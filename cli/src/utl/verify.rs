@@ -34,8 +34,8 @@ pub fn verify(
 fn verify_etcd(disk: &Arc<dyn Disk>, path: &Path) -> Result<Exit, Box<dyn Error>> {
     let status = backup::open(disk, path)?.status()?;
     Ok(Exit::print(format!(
-        "{}: etcd's database at revision {}; Quorate converts this file at startup\nno damage \
-         found\n",
+        "{}: etcd's database at revision {}; Quorate converts this file to its own format at \
+         startup\nno damage found\n",
         path.display(),
         status.revision
     )))
@@ -62,9 +62,9 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     if let Some(tail) = wal.torn_tail {
         writeln!(
             text,
-            "Warning: the next start discards an invalid tail of the WAL, {tail}: this is \
-             expected after a power failure, and needs no action. If there was no power failure, \
-             check the disk: acknowledged writes may have been damaged"
+            "Warning: when the member next starts, it will discard an invalid tail of the WAL, \
+             {tail}: this is expected after a power failure, and needs no action. If there was no \
+             power failure, check the disk: acknowledged writes may have been damaged"
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }

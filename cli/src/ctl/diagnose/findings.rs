@@ -101,9 +101,9 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
         }
     }
     let remedy = "the members were restored from different snapshots, or one member started \
-                  empty. Stop the member with the wrong data and move its data directory away. \
-                  Then restore that member from the same snapshot, and with the same flags, as \
-                  the others. See docs/startup.md";
+                  empty. Stop the member whose data differs from the rest, and move its data \
+                  directory away. Then restore that member with the snapshot and the flags that \
+                  were used for the others. See docs/startup.md";
     let finding = |problem| {
         Finding::new("initial-state-mismatch", format!("initial state mismatch: {problem}"), remedy)
     };
@@ -200,9 +200,9 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "several-clusters",
             format!("the endpoints belong to {} different clusters: {}", ids.len(), ids.join(", ")),
-            "check --endpoints. A member forms its own cluster if it was restored or \
-             bootstrapped with a different --initial-cluster. In that case, move its data \
-             directory away and add the member again",
+            "check --endpoints for a wrong address. If the addresses are right, a member may have \
+             formed its own cluster because it was restored or bootstrapped with a different \
+             --initial-cluster. Move that member's data directory away, and add the member again",
         ));
     }
     if lacks_leader && statuses(survey).next().is_some() {
@@ -236,7 +236,11 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
     if voters > 0 && voters.is_multiple_of(2) {
         found.push(Finding::new(
             "even-voters",
-            format!("{voters} voting members tolerate no more failures than {} would", voters - 1),
+            format!(
+                "the number of voting members is even: a cluster of {voters} tolerates no \
+                 more failures than a cluster of {}",
+                voters - 1
+            ),
             "add or remove a member, so that the number of voting members is odd",
         ));
     }
@@ -273,8 +277,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
             None => Finding::new(
                 "alarm-nospace",
                 nospace(""),
-                "the cause is unknown because the member did not report its status. Check both \
-                 its free disk space and its quota. See docs/disk-full.md",
+                "check whether the member's disk is full or its quota is reached. The member did \
+                 not report its status, so the cause is unknown. See docs/disk-full.md",
             ),
         });
     }
@@ -286,7 +290,7 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
     let alarmed: BTreeSet<String> =
         survey.endpoints.iter().flat_map(|told| told.metrics.lines().filter_map(alarmed)).collect();
     let for_nospace = match survey.endpoints.iter().any(|told| full_disk(told).is_some()) {
-        true => "free up space on the full disk first",
+        true => "start by freeing up disk space, because a member's disk is full",
         false => {
             "delete keys and compact the history, or run `keyspace quota` to raise the \
                   keyspace's quota"

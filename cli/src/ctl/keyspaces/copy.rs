@@ -55,7 +55,7 @@ pub struct New {
 pub struct Origin {
     /// A snapshot, a copy of a member's store file, or the location of a continuous backup
     file: PathBuf,
-    /// Keyspace to read from the backup. A continuous backup defaults to the keyspace called NAME, and a file defaults to the default keyspace. This flag is required if the file contains a keyspace called NAME
+    /// Keyspace to read from the backup. Without this flag, keyspace NAME is read from a continuous backup, and the default keyspace is read from a file. If the file also contains a keyspace called NAME, you must choose with this flag
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
@@ -157,9 +157,9 @@ impl New {
             || source.keyspaces()?.iter().skip(1).any(|it| it.info.name == *name);
         if from.is_none() && has_namesake {
             return Err(format!(
-                "{} is a backup of a cluster that has a keyspace {name}: pass --from={name} to \
-                 restore that keyspace, or --from=default to restore the backup's default \
-                 keyspace as {name}",
+                "{} is a backup of a cluster that has a keyspace {name}, so you must choose which \
+                 keyspace to restore: pass --from={name} for that keyspace, or --from=default to \
+                 restore the backup's default keyspace under the name {name}",
                 file.display()
             )
             .into());
@@ -243,7 +243,8 @@ impl New {
         if made.phase() != pb::KeyspacePhase::Loading {
             // It may have been written since: whoever wants it as the file has it must not think that it is.
             return Err(format!(
-                "keyspace {} was already restored from this source, and was left unchanged",
+                "keyspace {} was already restored from this source earlier, so this command \
+                 changed nothing",
                 made.name
             )
             .into());

@@ -46,7 +46,7 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
-            "Warning: the default keyspace has no quorum that this member can reach, so the list \
+            "Warning: the default keyspace has no quorum, or this member cannot reach it. The list \
              of keyspaces may be out of date"
         );
     }

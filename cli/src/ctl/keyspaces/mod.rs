@@ -165,7 +165,9 @@ fn history(text: &str) -> Result<History, String> {
     // `0s` reads as "keep nothing", and might keep everything.
     let said = said.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
     said.ok_or_else(|| {
-        "expected a duration such as 1h, a count such as 1000revisions, all, or 0".to_string()
+        "expected a duration such as 1h, a count such as 1000revisions, `all` (keep all history), \
+         or 0 (use the members' setting)"
+            .to_string()
     })
 }
 
@@ -284,8 +286,8 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> D
         let reply = pb::KeyspaceListResponse { keyspaces };
         tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
         eprintln!(
-            "Warning: the list is partial: it was read from /metrics, and shows only the names \
-             and states of unhealthy keyspaces"
+            "Warning: the list is partial: the request failed, so the list was read from \
+             /metrics, which shows only the names and states of unhealthy keyspaces"
         );
     }
     Err(failure)
@@ -322,8 +324,9 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
     match endpoints.is_empty() {
         // Clients that are not ours would end in the default keyspace.
         true => say!(
-            "# No host name selects this keyspace (see the server flag --keyspace-domain). To \
-             connect, use quorate ctl with --endpoints"
+            "# This keyspace has no client URLs of its own (see the server flag \
+             --keyspace-domain). To connect, set these variables and run quorate ctl with the \
+             cluster's usual --endpoints"
         ),
         false => say!("ETCDCTL_ENDPOINTS={}", endpoints.into_iter().collect::<Vec<_>>().join(",")),
     }

@@ -63,9 +63,9 @@ impl Settings {
         let voters = members.iter().filter(|member| !member.is_learner).count() as u64;
         if voters < self.replicas {
             eprintln!(
-                "Warning: the source has {0} replicas, but this cluster has only {voters} voting \
-                 members. To get {0} replicas, add members and then run `keyspace place {name} \
-                 --replicas={0}`",
+                "Warning: the source keyspace has {0} replicas, but this cluster has only \
+                 {voters} voting members. To get {0} replicas, add members and then run `keyspace \
+                 place {name} --replicas={0}`",
                 self.replicas
             );
         }
