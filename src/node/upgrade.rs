@@ -11,6 +11,9 @@
 //! rolled back, and no older binary can miss the entry or meet a newer command. The entry names the members that had
 //! prepared and has no effect if another one was added in the meantime.
 //!
+//! Preparing ends a member's rollback, so the coordinator first waits for a fresh report from every member: an open
+//! connection does not show that a process still runs.
+//!
 //! Nothing is replicated before that entry. A member that is rolled back during the exchange leaves the cluster at
 //! its old version, with some members prepared; finalizing again completes it.
 //!
@@ -30,6 +33,8 @@ use std::collections::BTreeMap;
 
 /// Requests to finalize that may wait at once.
 const WAITING_MAX: usize = 64;
+/// Members report once per election timeout. After this many without a report, a member is taken to hang.
+const SILENT_ELECTIONS: u64 = 3;
 
 /// How this member takes part in upgrades.
 #[derive(Clone, Copy, Debug)]
@@ -89,6 +94,10 @@ pub(super) struct Upgrade {
     all_upgraded_since_ms: Option<u64>,
     /// Operators' requests to finalize, with their deadlines.
     waiting: Vec<(Token, u64)>,
+    /// Since when the waiting requests need a report from every member. `None` once the members are asked to prepare.
+    probing_since_ms: Option<u64>,
+    /// When each peer's last report arrived.
+    reported_at_ms: BTreeMap<NodeId, u64>,
     /// When reports and requests are sent again.
     resend_at_ms: u64,
     /// The pending `SetClusterVersion`.
@@ -102,6 +111,8 @@ impl Upgrade {
             peers: BTreeMap::new(),
             all_upgraded_since_ms: None,
             waiting: Vec::new(),
+            probing_since_ms: None,
+            reported_at_ms: BTreeMap::new(),
             resend_at_ms: 0,
             proposal: None,
         }
@@ -216,6 +227,8 @@ impl Core {
     pub(super) fn version_reported(&mut self, from: NodeId, report: VersionReport) {
         if self.root.members.contains_key(&from) {
             self.upgrade.peers.entry(from).or_default().report = Some(report);
+            self.upgrade.reported_at_ms.insert(from, self.now_ms);
+            self.end_probe();
             self.propose_version();
         }
     }
@@ -252,10 +265,42 @@ impl Core {
         } else if self.upgrade.waiting.len() >= WAITING_MAX {
             ApiError::TooManyRequests
         } else {
+            if self.upgrade.waiting.is_empty() {
+                self.upgrade.probing_since_ms = Some(self.now_ms);
+            }
             self.upgrade.waiting.push((token, self.now_ms + self.config.request_ms()));
-            return self.ask_all_to_prepare(target, false);
+            return self.end_probe();
         };
         self.reply(token, Err(refusal));
+    }
+
+    /// The peers that have sent no report after `since_ms`.
+    fn silent_since(&self, since_ms: u64) -> Vec<NodeId> {
+        let mut peers = self.other_members();
+        peers.retain(|id| self.upgrade.reported_at_ms.get(id).is_none_or(|at| *at <= since_ms));
+        peers
+    }
+
+    /// Starts the preparation once every member has reported, or refuses the waiting requests if one stays silent.
+    fn end_probe(&mut self) {
+        let since_ms = self.upgrade.probing_since_ms.filter(|_| !self.upgrade.waiting.is_empty());
+        let (Some(since_ms), Some(target)) = (since_ms, self.upgrade_target()) else { return };
+        let silent = self.silent_since(since_ms);
+        if silent.is_empty() && self.holding_back(target).is_empty() {
+            self.upgrade.probing_since_ms = None;
+            self.ask_all_to_prepare(target, false);
+        } else if self.now_ms >= since_ms + SILENT_ELECTIONS * self.config.election_ms() {
+            let mut reasons = self.holding_back(target);
+            if reasons.is_empty() {
+                let name = |id| format!("{} (not responding)", self.root.names_of(&[id].into()));
+                reasons = silent.into_iter().map(name).collect();
+            }
+            let held_back_by = reasons.join(", ");
+            let refusal = ApiError::ClusterVersionTooLow { needed: target, held_back_by };
+            for (token, _) in std::mem::take(&mut self.upgrade.waiting) {
+                self.reply(token, Err(refusal.clone()));
+            }
+        }
     }
 
     pub(super) fn tick_upgrade(&mut self) {
@@ -268,6 +313,7 @@ impl Core {
         let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));
         let since_ms = self.upgrade.all_upgraded_since_ms.unwrap_or(now);
         self.upgrade.all_upgraded_since_ms = all_upgraded.then_some(since_ms);
+        self.end_probe();
         let late: Vec<_> = self.upgrade.waiting.extract_if(.., |(_, at)| now >= *at).collect();
         for (token, _) in late {
             self.reply(token, Err(ApiError::Timeout));
@@ -276,7 +322,7 @@ impl Core {
             self.upgrade.resend_at_ms = now + self.config.election_ms();
             self.send_reports();
             if self.holding_back(target).is_empty() {
-                if !self.upgrade.waiting.is_empty() {
+                if !self.upgrade.waiting.is_empty() && self.upgrade.probing_since_ms.is_none() {
                     self.ask_all_to_prepare(target, false);
                 } else if self.is_automatic_due() {
                     self.ask_all_to_prepare(target, true);
@@ -287,7 +333,9 @@ impl Core {
     }
 
     fn is_automatic_due(&self) -> bool {
+        let recently_ms = self.now_ms.saturating_sub(2 * self.config.election_ms());
         self.groups[&GroupId::ROOT].leads()
+            && self.silent_since(recently_ms).is_empty()
             && self.automatic_due_ms().is_some_and(|due_ms| self.now_ms >= due_ms)
             && self.member_versions().all(|(_, it)| it.report.is_some_and(|report| !report.hold))
     }
@@ -339,6 +387,7 @@ impl Core {
     /// The membership or the cluster version has changed.
     pub(super) fn follow_version(&mut self) {
         self.upgrade.peers.retain(|id, _| !self.root.removed.contains(id));
+        self.upgrade.reported_at_ms.retain(|id, _| !self.root.removed.contains(id));
         if self.upgrade_target().is_some() {
             return self.propose_version();
         }

@@ -104,6 +104,21 @@ fn an_old_or_absent_member_is_named_and_nobody_loses_the_way_back() {
 }
 
 #[test]
+fn a_member_that_hangs_is_named_and_nobody_loses_the_way_back() {
+    let mut cluster = upgraded(|_, _| {});
+    let leader = cluster.leader(ROOT).unwrap();
+    let hung = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    cluster.run(2_000);
+    cluster.cut.insert((hung, leader));
+    let held_back_by = format!("{} (not responding)", cluster.nodes[&hung].config.core.name);
+    let refusal = Err(ApiError::ClusterVersionTooLow { needed: V2, held_back_by });
+    assert_eq!(finalize(&mut cluster, leader), refusal);
+    cluster.now_ms += 25 * HOUR_MS;
+    cluster.run(3_000);
+    assert_eq!(formats(&cluster), [4; 6]);
+}
+
+#[test]
 fn a_follower_finalizes_and_the_version_survives_a_power_failure() {
     let mut cluster = upgraded(|_, config| config.core.upgrade.hold = true);
     assert_eq!((versions(&cluster), formats(&cluster)), (vec![V1; 3], vec![4; 6]));
@@ -125,6 +140,7 @@ fn a_rollback_during_finalization_leaves_the_version_and_can_be_made_up_for() {
     let late = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
     cluster.cut.insert((leader, late));
     let token = cluster.ask(leader, |token| Action::FinalizeUpgrade { token });
+    cluster.run_until("a prepared member", 2_000, |cluster| formats(cluster).contains(&5));
     cluster.run(100);
     cluster.crash(late);
     cluster.cut.clear();
