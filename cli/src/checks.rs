@@ -3,8 +3,9 @@
 //! that the rest can still be looked at.
 
 use super::duration::{millis, nanos_or_zero as nanos};
-use super::flags::{Typed, truth};
+use super::flags::{Typed, find, truth};
 use super::go_number::{integer, octal_warning};
+use super::table::Value;
 use quorate::types::url::Url;
 use std::fmt;
 use std::path::PathBuf;
@@ -67,7 +68,18 @@ impl Checks<'_> {
             Some(_) => {
                 self.wrong(format!("--{name}={text} is too small: it must be at least {least}"));
             }
-            None => self.wrong(format!("--{name}={text} is not an integer in the allowed range")),
+            None => {
+                let unit = match find(name).map(|flag| flag.value) {
+                    Some(Value::Named("BYTES")) => " of bytes",
+                    Some(Value::Named("MS")) => " of milliseconds",
+                    Some(Value::Named("SECONDS")) => " of seconds",
+                    _ => "",
+                };
+                self.wrong(format!(
+                    "--{name}={text} is not an integer in the allowed range: expected a number{unit} \
+                     without a unit suffix"
+                ));
+            }
         }
         let default = default().and_then(|value| T::try_from(value).ok());
         default.unwrap_or_else(|| panic!("--{name} has no number as its default"))
@@ -107,7 +119,7 @@ impl Checks<'_> {
             Some(0) if ZERO_IS_DEFAULT.contains(&name) => self.warn_of_default(name),
             Some(ms) => return ms,
             None => self.wrong(format!(
-                "--{name}={text} is not a duration: expected a value such as 5s, 10m or 500ms"
+                "--{name}={text} is not a duration: expected a value such as 500ms, 5s, 10m or 48h"
             )),
         }
         millis(Typed::default().value(name)).unwrap_or_default()

@@ -121,11 +121,12 @@ fn side(
     let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
     let side = Side::open_with_reverse_dns(&options, port, Some(reverse_dns::names))
         .map_err(|error| format!("--{prefix}cert-file and related flags: {error}"))?;
+    let shown = |file: &Option<std::path::PathBuf>| file.clone().unwrap_or_default();
     tracing::info!(
-        "cert-file" = ?options.cert_file,
-        "trusted-ca-file" = ?options.trusted_ca_file,
+        "cert-file" = %shown(&options.cert_file).display(),
+        "trusted-ca-file" = %shown(&options.trusted_ca_file).display(),
         "client-cert-auth" = options.client_cert_auth,
-        "crl-file" = ?options.crl_file,
+        "crl-file" = %shown(&options.crl_file).display(),
         "starting with {folder} TLS"
     );
     Ok(Some(side))

@@ -124,7 +124,7 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
             "this member has been removed from the cluster".to_string()
         }
         Ended::IncarnationRefused => {
-            "this member's data directory is not the one the cluster knows for its member ID \
+            "this member's data directory is not the one registered with the cluster \
              (the directory was wiped or replaced). Remove the member, add it again, and start it \
              with an empty data directory and --initial-cluster-state existing"
                 .to_string()

@@ -94,7 +94,7 @@ impl Files {
                 tracing::info!(
                     subject = shown.subject,
                     serial = shown.serial,
-                    "cert-file" = ?options.cert_file,
+                    "cert-file" = %options.cert_file.clone().unwrap_or_default().display(),
                     "reloaded the changed certificate files"
                 );
                 *state = State { stamp, in_force: Arc::new(in_force), bad: None };

@@ -456,6 +456,18 @@ impl Connection {
     }
 }
 
+/// An addition to the text of a status that comes from a broken connection. In TLS 1.3 a server refuses a client
+/// certificate only after the client has finished its handshake, so the refusal shows up here.
+pub fn why_closed(status: &tonic::Status) -> Option<String> {
+    let why = reason(std::error::Error::source(status)?);
+    (why != tonic::TimeoutExpired(()).to_string()).then(|| {
+        format!(
+            " (the connection was closed: {why}. If the server requires TLS or a client certificate, \
+             check the endpoint's scheme, --cert and --key; the server logs why it refuses a client)"
+        )
+    })
+}
+
 /// What lies at the bottom of a failure to connect.
 fn reason(error: &dyn std::error::Error) -> String {
     let mut error = error;

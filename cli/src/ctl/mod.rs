@@ -243,12 +243,13 @@ impl From<std::io::Error> for Failure {
 /// A status in the words of etcd's clients.
 pub(super) fn text(status: Status) -> String {
     let (code, message) = (status.code(), status.message());
+    let closed = connect::why_closed(&status).unwrap_or_default();
     match code {
         _ if message.starts_with("etcdserver: ") || message.starts_with("auth: ") => {
             message.to_string()
         }
-        Code::DeadlineExceeded | Code::Cancelled => "context deadline exceeded".to_string(),
-        _ => format!("rpc error: code = {code:?} desc = {message}"),
+        Code::DeadlineExceeded | Code::Cancelled => format!("context deadline exceeded{closed}"),
+        _ => format!("rpc error: code = {code:?} desc = {message}{closed}"),
     }
 }
 

@@ -7,6 +7,7 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::types::keyspace::DEFAULT_KEYSPACE;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -22,6 +23,8 @@ pub struct Survey {
     /// As the first member that answers has them; empty if none does.
     pub members: Vec<pb::Member>,
     pub endpoints: Vec<Told>,
+    /// The named keyspace that was asked, whose alarms and sizes the statuses hold.
+    pub keyspace: Option<String>,
 }
 
 /// One endpoint.
@@ -152,7 +155,9 @@ impl Ctl {
                 .any(|one| one.client_ur_ls.contains(&told.endpoint) && answered.contains(&one.id))
         };
         endpoints.retain(|told| told.status.is_ok() || !is_there(told));
-        Survey { at: Instant::now(), members, endpoints }
+        let is_named = |name: &String| !["", DEFAULT_KEYSPACE].contains(&&name[..]);
+        let keyspace = self.connection.keyspace.clone().filter(is_named);
+        Survey { at: Instant::now(), members, endpoints, keyspace }
     }
 }
 

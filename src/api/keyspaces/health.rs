@@ -124,8 +124,8 @@ impl Observer {
             reasons.push(format!(
                 "member {member} holds a replica of {}, and those replicas have no quorum \
                  because too many of their members are unreachable. Restart those members. If they \
-                 are permanently lost, run `quorate ctl keyspace delete NAME --now` and restore \
-                 the keyspace from a backup",
+                 are permanently lost, first save the keyspace from a surviving replica, and then \
+                 delete and restore it. docs/placement.md has the steps",
                 list(&no_quorum)
             ));
         }

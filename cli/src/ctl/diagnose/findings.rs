@@ -271,9 +271,20 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
                  `member add`",
             ),
             Some(true) => Finding::new("alarm-nospace", nospace(" because its disk is full"), DISK),
-            Some(false) => {
-                Finding::new("alarm-nospace", nospace(" because it reached its quota"), QUOTA)
-            }
+            Some(false) => match &survey.keyspace {
+                None => {
+                    Finding::new("alarm-nospace", nospace(" because it reached its quota"), QUOTA)
+                }
+                Some(name) => Finding::new(
+                    "alarm-nospace",
+                    nospace(&format!(" in keyspace {name} because a quota is reached")),
+                    format!(
+                        "run `quorate ctl keyspace list` to compare the keyspace's size with its \
+                         quota. If the keyspace is full, delete keys and compact, or run `quorate \
+                         ctl keyspace quota {name} SIZE`. Otherwise raise --quota-backend-bytes"
+                    ),
+                ),
+            },
             None => Finding::new(
                 "alarm-nospace",
                 nospace(""),
@@ -378,7 +389,12 @@ mod tests {
 
     fn survey(endpoints: Vec<Told>) -> Survey {
         let member = |id| pb::Member { id, name: format!("m{id}"), ..Default::default() };
-        Survey { at: Instant::now(), members: (1..=3).map(member).collect(), endpoints }
+        Survey {
+            at: Instant::now(),
+            members: (1..=3).map(member).collect(),
+            endpoints,
+            keyspace: None,
+        }
     }
 
     fn beside_a_healthy_member(other: Told) -> Vec<Finding> {
@@ -431,6 +447,10 @@ mod tests {
         assert!(at_quota.iter().all(|it| it.remedy.contains("quota")), "{at_quota:?}");
 
         // It has stopped replicating, so it lags and cannot read.
+        let mut in_keyspace = survey(vec![member(1, |_| {}), with(vec![alarm.clone()])]);
+        in_keyspace.keyspace = Some("shop".into());
+        assert!(alarms(&in_keyspace)[0].remedy.contains("keyspace quota shop SIZE"));
+
         let full = Told { read: None, ..with(vec![alarm, format!("{DISK_FULL}free some space")]) };
         let found = findings(&survey(vec![
             member(1, |it| (it.raft_index, it.raft_applied_index) = (9_000, 9_000)),
