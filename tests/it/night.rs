@@ -178,7 +178,8 @@ fn what_took_long_is_named_and_counted() {
     let mut story = Story { log: &cluster.members[0].log, at: 0 };
     runtime().block_on(async {
         let client = Client::new(&cluster.members[0].client());
-        client.put("night/key", "value").await.expect("a put");
+        // The request threshold is rounded up to a millisecond, which a small put may beat.
+        client.put("night/key", &"v".repeat(1_400_000)).await.expect("a put");
         client.all("night/").await.expect("a read");
     });
     let read = story.tells("warn", &["apply request took too long", "read-only range "]);

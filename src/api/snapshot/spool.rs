@@ -204,7 +204,7 @@ mod tests {
         let disk = MemDisk::new(1);
         disk.set_capacity(Some(FREE_BYTES_MIN));
         let mut spool = Spool::new(Arc::new(disk), Path::new("/"));
-        assert!(spool.reserve(MEMORY_BYTES + 1).unwrap_err().contains("which has 512 MiB"));
+        assert!(spool.reserve(MEMORY_BYTES + 1).unwrap_err().contains("only 512 MiB are free"));
         assert!(spool.reserve(u64::MAX).is_err());
         filled(&mut spool, 100_000, 1);
     }
