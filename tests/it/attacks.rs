@@ -21,6 +21,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -83,8 +84,9 @@ fn everything() -> pb::RangeRequest {
     pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
-/// Puts and keepalives, each on a connection of its own, until told to stop.
-async fn stand_by(address: String, ttl: i64, stop: Arc<AtomicBool>) -> Seen {
+/// Sends puts and keepalives on separate connections until `stop` is set. Signals `ready` once the leases
+/// are granted, and sends at least one put after that.
+async fn stand_by(address: String, ttl: i64, ready: Sender<()>, stop: Arc<AtomicBool>) -> Seen {
     let mut seen = Seen::default();
     let mut leases = LeaseClient::new(channel(&address));
     let mut ids = Vec::new();
@@ -114,7 +116,8 @@ async fn stand_by(address: String, ttl: i64, stop: Arc<AtomicBool>) -> Seen {
     });
     let mut kv = kv(&address);
     let mut renewed = Instant::now() - Duration::from_secs(1);
-    while !stop.load(Ordering::Relaxed) {
+    ready.send(()).expect("the test waits for the bystander");
+    loop {
         if renewed.elapsed() >= Duration::from_secs(1) {
             renewed = Instant::now();
             renew(&ids);
@@ -125,6 +128,9 @@ async fn stand_by(address: String, ttl: i64, stop: Arc<AtomicBool>) -> Seen {
         match kv.put(put).await {
             Ok(_) => seen.puts.push(begun.elapsed()),
             Err(status) => seen.failed.push(status.to_string()),
+        }
+        if stop.load(Ordering::Relaxed) {
+            break;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -349,8 +355,10 @@ fn nobody_stops_or_starves_the_others() {
         // The peak from here on.
         let _ = std::fs::write(format!("/proc/{pid}/clear_refs"), "5");
         let stop = Arc::new(AtomicBool::new(false));
-        let bystander = stand_by(address.clone(), scale.lease_seconds, stop.clone());
+        let (ready, is_ready) = std::sync::mpsc::channel();
+        let bystander = stand_by(address.clone(), scale.lease_seconds, ready, stop.clone());
         let bystander = std::thread::spawn(move || runtime().block_on(bystander));
+        is_ready.recv().expect("the bystander has its leases");
         runtime().block_on(attack(address, scale));
         stop.store(true, Ordering::Relaxed);
         let Ok(seen) = bystander.join() else {
@@ -360,7 +368,7 @@ fn nobody_stops_or_starves_the_others() {
         };
         let mut puts = seen.puts;
         puts.sort_unstable();
-        let at = |share: usize| puts.get((puts.len() * share / 100).min(puts.len() - 1));
+        let at = |share: usize| puts.get(puts.len() * share / 100);
         let peak = memory(pid, "VmHWM");
         println!(
             "{name:<30} {peak:>10} {:>10.1?} {:>8.0?} {:>8} {:>7}",

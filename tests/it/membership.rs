@@ -87,7 +87,7 @@ fn said<T: Debug>(result: Result<T, Status>) -> (Code, String) {
 }
 
 /// Which of these members leads.
-fn leader(members: &[&Member]) -> usize {
+pub fn leader(members: &[&Member]) -> usize {
     let begun = Instant::now();
     let runtime = runtime();
     loop {

@@ -3,6 +3,7 @@
 
 use crate::harness::{Cluster, Member, PATIENCE, Ran, etcd_server, free_port};
 use crate::keyspaces::{ctl, ok, tool};
+use crate::membership::leader;
 use crate::notebook::linked;
 use quorate_requires::requires;
 use std::collections::BTreeMap;
@@ -269,12 +270,15 @@ fn force_new_cluster_removes_a_member_that_only_the_wal_knows() {
 #[test]
 fn force_new_cluster_on_a_removed_member_is_refused_and_changes_nothing() {
     let mut cluster = Cluster::start("force-removed", 2, &["--strict-reconfig-check=false"]);
-    let list = ok(&cluster.members[0], &["member", "list"]);
-    let id = list.lines().find(|line| line.contains(", m2,")).and_then(|it| it.split(',').next());
-    ok(&cluster.members[1], &["member", "remove", id.expect("m2 is listed")]);
-    cluster.members[1].wait_end(PATIENCE);
-    cluster.members[0].kill();
-    let member = &mut cluster.members[1];
+    // Only a leader is certain to apply its own removal: a follower may be disconnected first.
+    let removed = leader(&[&cluster.members[0], &cluster.members[1]]);
+    let member = &cluster.members[removed];
+    let (list, name) = (ok(member, &["member", "list"]), format!(", {},", member.name));
+    let id = list.lines().find(|line| line.contains(&name)).and_then(|it| it.split(',').next());
+    ok(member, &["member", "remove", id.expect("the leader is listed")]);
+    cluster.members[removed].wait_end(PATIENCE);
+    cluster.members[1 - removed].kill();
+    let member = &mut cluster.members[removed];
     let before = image(&member.data_dir);
     member.add_flag("--force-new-cluster");
     member.start();
