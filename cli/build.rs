@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// What the binaries are built from, relative to the repository's root.
+/// The source files and directories of the binaries, relative to the repository root.
 const SOURCES: [&str; 8] = [
     "Cargo.lock",
     "Cargo.toml",
@@ -19,7 +19,8 @@ const SOURCES: [&str; 8] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // See the library's build script.
+    // Enables debug assertions in this crate without the profile's `debug-assertions` setting,
+    // which would also compile in the standard library's checks of its unsafe code.
     if env::var("PROFILE")? == "debug" {
         println!("cargo:rustc-cfg=debug_assertions");
     }
@@ -33,7 +34,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         Ok(commit) if !commit.is_empty() => Some(commit),
         // Tracking the commit would recompile the tests and the simulator after every `git commit`.
         _ if env::var_os("CARGO_FEATURE_INSIDE").is_some() => Some("unknown (test build)".into()),
-        // Only a packaged crate has this file. A repository around it is another project's.
+        // Only a packaged crate has this file. Any enclosing git repository belongs to another
+        // project.
         _ if package.join("Cargo.toml.orig").exists() => packaged_commit(&package),
         _ => package.parent().and_then(checked_out_commit),
     };
@@ -41,14 +43,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The commit that `cargo package` recorded.
+/// Returns the commit that `cargo package` recorded.
 fn packaged_commit(package: &Path) -> Option<String> {
     let info = fs::read_to_string(package.join(".cargo_vcs_info.json")).ok()?;
     let hash = info.split('"').skip_while(|word| *word != "sha1").nth(2)?;
     abbreviate(hash, info.contains("\"dirty\": true"))
 }
 
-/// The commit that is checked out at `root`.
+/// Returns the commit that is checked out at `root`.
 fn checked_out_commit(root: &Path) -> Option<String> {
     let git_dir = root.join(".git");
     if !git_dir.exists() {
@@ -59,7 +61,7 @@ fn checked_out_commit(root: &Path) -> Option<String> {
         return commit_without_git(&git_dir);
     };
     let branch = git(root, &["symbolic-ref", "HEAD"]);
-    // The reflog covers a branch that is packed, and so has no file until the next commit.
+    // Watch the reflog too, because a packed branch has no ref file until its next commit.
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         watch(&root.join(git(root, &["rev-parse", "--git-path", name])?));
     }
@@ -67,7 +69,8 @@ fn checked_out_commit(root: &Path) -> Option<String> {
     abbreviate(&hash, !changes.is_empty())
 }
 
-/// `cargo install --git` works on a machine without the `git` program.
+/// Reads the commit directly from `.git`, because `cargo install --git` also works on a machine
+/// without the `git` program.
 fn commit_without_git(git_dir: &Path) -> Option<String> {
     let read = |name: &str| {
         watch(&git_dir.join(name));
@@ -87,7 +90,8 @@ fn git(root: &Path, args: &[&str]) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_string())
 }
 
-/// Cargo would rerun this script on every build for a path that does not exist.
+/// Makes Cargo rerun this script when `path` changes. A missing path is skipped, because it would
+/// cause a rerun on every build.
 fn watch(path: &Path) {
     if path.exists() {
         println!("cargo:rerun-if-changed={}", path.display());

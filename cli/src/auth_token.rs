@@ -1,15 +1,15 @@
-//! `--auth-token`: how clients are told apart, and the key files that takes.
+//! Parses `--auth-token`, which selects the type of authentication token, and loads the JWT keys.
 
 use super::config::ConfigError;
 use super::duration::millis;
 use quorate::api::tokens::{Jwt, TokenKind};
 use std::collections::BTreeMap;
 
-/// What was asked for; files are read when the server starts.
+/// The parsed value of `--auth-token`. The key files are not read until the server starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenOptions {
     Simple,
-    /// The empty value: only client certificates identify users.
+    /// Selected by an empty value. Only client certificates then identify users.
     Disabled,
     Jwt {
         method: String,
@@ -24,17 +24,17 @@ pub enum TokenOptions {
 const TTL_MS_DEFAULT: u64 = 5 * 60 * 1000;
 
 impl TokenOptions {
-    /// `simple`, or `jwt,key=value,...` with etcd's keys.
+    /// Parses `simple`, or `jwt,key=value,...` with etcd's option names.
     pub fn parse(text: &str) -> Result<TokenOptions, ConfigError> {
-        let wrong = |why: String| ConfigError::new(format!("--auth-token={text}: {why}"));
+        let invalid = |why: String| ConfigError::new(format!("--auth-token={text}: {why}"));
         let (kind, rest) = text.split_once(',').unwrap_or((text, ""));
         let mut given = BTreeMap::new();
         for option in rest.split(',').filter(|option| !option.is_empty()) {
             let Some((key, value)) = option.split_once('=') else {
-                return Err(wrong(format!("\"{option}\" is not key=value")));
+                return Err(invalid(format!("\"{option}\" is not key=value")));
             };
             if given.insert(key, value).is_some() {
-                return Err(wrong(format!("{key} is given twice")));
+                return Err(invalid(format!("{key} is given twice")));
             }
         }
         match kind {
@@ -44,22 +44,22 @@ impl TokenOptions {
                 let mut take =
                     |key| given.remove(key).filter(|it| !it.is_empty()).map(str::to_owned);
                 let method =
-                    take("sign-method").ok_or_else(|| wrong("sign-method is missing".into()))?;
+                    take("sign-method").ok_or_else(|| invalid("sign-method is missing".into()))?;
                 let (private, public) = (take("priv-key"), take("pub-key"));
                 let ttl_ms = match take("ttl") {
                     None => TTL_MS_DEFAULT,
                     Some(ttl) => millis(&ttl).filter(|ms| *ms > 0).ok_or_else(|| {
-                        wrong(format!("ttl={ttl} is not a positive duration such as 10m or 90s"))
+                        invalid(format!("ttl={ttl} is not a positive duration such as 10m or 90s"))
                     })?,
                 };
                 let unknown = given.into_keys().map(str::to_owned).collect();
                 Ok(TokenOptions::Jwt { method, private, public, ttl_ms, unknown })
             }
-            other => Err(wrong(format!("unknown token type {other}: expected simple or jwt"))),
+            other => Err(invalid(format!("unknown token type {other}: expected simple or jwt"))),
         }
     }
 
-    /// Reads the keys.
+    /// Reads the JWT key files, if any, and returns the token type for the server to use.
     pub fn open(&self) -> Result<TokenKind, String> {
         let (method, private, public, ttl_ms) = match self {
             TokenOptions::Simple => return Ok(TokenKind::Simple),

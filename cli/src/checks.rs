@@ -1,6 +1,6 @@
-//! Reads typed flags as what they are meant to be, and collects what is wrong with them: an
-//! operator hears of all mistakes at once. A value that is wrong is replaced by the default, so
-//! that the rest can still be looked at.
+//! Converts raw flag values to numbers, durations, URLs and so on, and collects every error, so
+//! that the operator sees all of them at once. An invalid value is replaced by a fallback, so that
+//! validation can continue.
 
 use super::duration::{millis, nanos_or_zero as nanos};
 use super::flags::{Typed, find, truth};
@@ -21,21 +21,22 @@ const ZERO_IS_DEFAULT: [&str; 7] = [
     "watch-progress-notify-interval",
 ];
 
-pub(super) struct Checks<'a> {
+/// Reads and validates flag values, and accumulates errors and warnings.
+pub(super) struct FlagReader<'a> {
     pub typed: &'a Typed,
     pub problems: Vec<String>,
     pub warnings: Vec<String>,
 }
 
-impl Checks<'_> {
-    pub fn wrong(&mut self, text: impl Into<String>) {
+impl FlagReader<'_> {
+    pub fn add_error(&mut self, text: impl Into<String>) {
         self.problems.push(text.into());
     }
 
-    /// The value, or the fallback and one more problem.
-    pub fn take<T>(&mut self, outcome: Result<T, impl ToString>, fallback: T) -> T {
+    /// Returns the value in `outcome`, or records the error and returns `fallback`.
+    pub fn or_fallback<T>(&mut self, outcome: Result<T, impl ToString>, fallback: T) -> T {
         outcome.unwrap_or_else(|error| {
-            self.wrong(error.to_string());
+            self.add_error(error.to_string());
             fallback
         })
     }
@@ -46,12 +47,14 @@ impl Checks<'_> {
     pub fn path(&self, name: &str) -> Option<PathBuf> {
         self.typed.path(name)
     }
-    /// What stands between commas.
+    /// Returns the elements of a comma-separated flag.
     pub fn list(&self, name: &str) -> Vec<String> {
         self.typed.list(name)
     }
 
-    pub fn number<T>(&mut self, name: &str, least: T) -> T
+    /// Parses an integer flag with a lower bound. Returns the flag's default if the value is
+    /// invalid.
+    pub fn number<T>(&mut self, name: &str, min: T) -> T
     where
         T: TryFrom<i128> + PartialOrd + fmt::Display,
     {
@@ -61,12 +64,12 @@ impl Checks<'_> {
         let default = || integer(Typed::default().value(name));
         if value == Some(0) && ZERO_IS_DEFAULT.contains(&name) {
             value = default();
-            self.warn_of_default(name);
+            self.warn_default_used(name);
         }
         match value.and_then(|value| T::try_from(value).ok()) {
-            Some(value) if value >= least => return value,
+            Some(value) if value >= min => return value,
             Some(_) => {
-                self.wrong(format!("--{name}={text} is too small: it must be at least {least}"));
+                self.add_error(format!("--{name}={text} is too small: it must be at least {min}"));
             }
             None => {
                 let unit = match find(name).map(|flag| flag.value) {
@@ -75,7 +78,7 @@ impl Checks<'_> {
                     Some(Value::Named("SECONDS")) => " of seconds",
                     _ => "",
                 };
-                self.wrong(format!(
+                self.add_error(format!(
                     "--{name}={text} is not an integer in the allowed range: expected a number{unit} \
                      without a unit suffix"
                 ));
@@ -85,7 +88,7 @@ impl Checks<'_> {
         default.unwrap_or_else(|| panic!("--{name} has no number as its default"))
     }
 
-    fn warn_of_default(&mut self, name: &str) {
+    fn warn_default_used(&mut self, name: &str) {
         let (text, defaults) = (self.typed.value(name), Typed::default());
         let default = defaults.value(name);
         self.warnings
@@ -95,50 +98,51 @@ impl Checks<'_> {
     pub fn switch(&mut self, name: &str) -> bool {
         let text = self.typed.value(name);
         truth(text).unwrap_or_else(|| {
-            self.wrong(format!("--{name}={text} is not a boolean: expected true or false"));
+            self.add_error(format!("--{name}={text} is not a boolean: expected true or false"));
             false
         })
     }
 
-    /// What one of two words stands for; the first one where it is neither.
+    /// Parses a flag that accepts one of two words, and returns the value paired with that word.
+    /// Any other word is an error and yields the first value.
     pub fn choice<T>(&mut self, name: &str, [first, second]: [(&str, T); 2]) -> T {
         let text = self.typed.value(name);
         if text == second.0 {
             return second.1;
         }
         if text != first.0 {
-            self.wrong(format!("--{name}={text} is invalid: expected {} or {}", first.0, second.0));
+            self.add_error(format!("--{name}={text} is invalid: expected {} or {}", first.0, second.0));
         }
         first.1
     }
 
-    /// Milliseconds, rounded up.
-    pub fn time(&mut self, name: &str) -> u64 {
+    /// Parses a duration flag into milliseconds, rounded up.
+    pub fn duration_ms(&mut self, name: &str) -> u64 {
         let text = self.typed.value(name);
         match millis(text) {
-            Some(0) if ZERO_IS_DEFAULT.contains(&name) => self.warn_of_default(name),
+            Some(0) if ZERO_IS_DEFAULT.contains(&name) => self.warn_default_used(name),
             Some(ms) => return ms,
-            None => self.wrong(format!(
+            None => self.add_error(format!(
                 "--{name}={text} is not a duration: expected a value such as 500ms, 5s, 10m or 48h"
             )),
         }
         millis(Typed::default().value(name)).unwrap_or_default()
     }
-    pub fn time_of_at_least(&mut self, name: &str, least: &str) -> u64 {
+    pub fn duration_ms_at_least(&mut self, name: &str, min: &str) -> u64 {
         let text = self.typed.value(name);
-        if nanos(text).is_some_and(|time| Some(time) < nanos(least)) {
-            self.wrong(format!("--{name}={text} is too small: it must be at least {least}"));
+        if nanos(text).is_some_and(|time| Some(time) < nanos(min)) {
+            self.add_error(format!("--{name}={text} is too small: it must be at least {min}"));
         }
-        self.time(name)
+        self.duration_ms(name)
     }
 
-    /// Sorted, each once. Empty is none.
+    /// Parses a comma-separated list of URLs, sorted and deduplicated. The list may be empty.
     pub fn urls(&mut self, flag: &str) -> Vec<Url> {
         let mut list = Vec::new();
         for part in self.typed.value(flag).split(',').filter(|part| !part.is_empty()) {
             match parse_url(part) {
                 Ok(url) => list.push(url),
-                Err(why) => self.wrong(format!("--{flag}: {why}")),
+                Err(why) => self.add_error(format!("--{flag}: {why}")),
             }
         }
         list.sort();
@@ -146,13 +150,13 @@ impl Checks<'_> {
         list
     }
 
-    /// URLs whose addresses are this machine's.
+    /// Parses URLs to listen on. Each TCP URL must have an IP address or `localhost` as its host.
     pub fn listen_urls(&mut self, flag: &str) -> Vec<Url> {
         let list = self.urls(flag);
         for url in list.iter().filter(|url| !url.scheme().is_unix()) {
             let is_address = url.host().parse::<std::net::IpAddr>().is_ok();
             if !is_address && url.host() != "localhost" {
-                self.wrong(format!(
+                self.add_error(format!(
                     "--{flag}: expected IP in URL for binding ({url}): use an IP address of this \
                      machine, or 0.0.0.0 for all interfaces"
                 ));
@@ -161,17 +165,17 @@ impl Checks<'_> {
         list
     }
 
-    /// URLs that others can dial; at least one.
+    /// Parses URLs to advertise. There must be at least one, and each TCP URL needs a host.
     pub fn advertised_urls(&mut self, flag: &str) -> Vec<Url> {
         let list = self.urls(flag);
         if list.is_empty() && self.problems.is_empty() {
-            self.wrong(format!(
+            self.add_error(format!(
                 "--{flag} is empty: set it to a URL at which this member can be reached"
             ));
         }
         for url in &list {
             if url.host().is_empty() && !url.scheme().is_unix() {
-                self.wrong(format!(
+                self.add_error(format!(
                     "--{flag}: {url} has no host: add one at which this member can be reached"
                 ));
             } else if url.is_unspecified() {
@@ -185,7 +189,8 @@ impl Checks<'_> {
     }
 }
 
-/// Reads a URL in the spellings that Go also takes: a scheme in any case, and `unix:/path`.
+/// Parses a URL, including two forms that Go accepts: a scheme in any letter case, and
+/// `unix:/path`.
 pub(super) fn parse_url(text: &str) -> Result<Url, String> {
     let Some((scheme, rest)) = text.trim().split_once(':') else { return Url::parse(text) };
     let scheme = scheme.to_ascii_lowercase();

@@ -1,15 +1,16 @@
-//! Rewrites a command line of etcdctl or etcdutl into the form that clap reads.
+//! Rewrites an etcdctl or etcdutl command line into a form that clap can parse.
 //!
-//! etcd's tools first find the command's words, wherever they are, and then read every flag as that
-//! command's. A flag's value is the next argument even if it begins with a dash.
+//! etcd's tools first find the subcommand names, wherever they appear, and then parse every flag as
+//! a flag of that subcommand. A flag's value is the next argument even if it begins with a dash.
 
 use crate::go_number;
 use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-/// Commands that were added beside existing ones, etcd's or released ones. They do not make an
-/// abbreviation of those ambiguous.
+/// Commands that were added next to commands of etcd or of an earlier release. An abbreviation
+/// matches one of these only if it matches no older command, so that existing abbreviations stay
+/// unambiguous.
 const OWN_COMMANDS: [&str; 8] =
     ["diagnose", "du", "history", "manual", "placement", "top", "upgrade", "verify"];
 
@@ -58,12 +59,12 @@ const UNSET_IF_EMPTY: [&str; 9] = [
     "wal-dir",
 ];
 
-/// Returns the command's words in full, followed by its flags as `--name=value` and its arguments.
-/// What is not understood is left for clap to refuse.
+/// Returns the unabbreviated subcommand names, followed by the flags as `--name=value` and the
+/// positional arguments. Anything unrecognized is passed through for clap to reject.
 pub fn normalize(tool: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
     let program = usize::from(!tool.is_no_binary_name_set()).min(args.len());
     let mut out: Vec<OsString> = args.drain(..program).collect();
-    let mut path = Path(vec![tool]);
+    let mut path = CommandPath(vec![tool]);
     // clap adds `help` later, so it is not among the commands that `h` could abbreviate.
     if let Some(at) = path.next_word(&args).filter(|at| args[*at] == "h") {
         args[at] = "help".into();
@@ -116,10 +117,10 @@ fn needs_value(flag: &Arg) -> bool {
     flag.get_action().takes_values() && flag.get_num_args().is_none_or(|it| it.min_values() > 0)
 }
 
-/// The tool and the commands found so far.
-struct Path<'a>(Vec<&'a Command>);
+/// The top-level command, followed by the subcommands found so far.
+struct CommandPath<'a>(Vec<&'a Command>);
 
-impl<'a> Path<'a> {
+impl<'a> CommandPath<'a> {
     fn flag(&self, is_wanted: impl Fn(&Arg) -> bool) -> Option<&'a Arg> {
         let (last, above) = self.0.split_last()?;
         let inherited = above.iter().flat_map(|it| it.get_arguments());
@@ -138,8 +139,8 @@ impl<'a> Path<'a> {
         self.flag(|flag| flag.get_short() == Some(letter.into()))
     }
 
-    /// The position of the first argument that is neither a flag nor a flag's value. A flag of a
-    /// command that has not been found yet is assumed to have a value.
+    /// Returns the position of the first argument that is neither a flag nor a flag's value. A flag
+    /// of a subcommand that has not been found yet is assumed to take a value.
     fn next_word(&self, args: &[OsString]) -> Option<usize> {
         let mut at = 0;
         loop {
@@ -157,23 +158,23 @@ impl<'a> Path<'a> {
         }
     }
 
-    /// The command with this name, or the only one that begins with it.
+    /// Returns the subcommand named `word`, or the only subcommand that `word` abbreviates.
     fn subcommand(&self, word: &OsStr) -> Option<&'a Command> {
         let (parent, word) = (self.0.last()?, word.to_str()?);
         parent.find_subcommand(word).or_else(|| {
             let begin = parent.get_subcommands().filter(|it| {
                 it.get_all_aliases().chain([it.get_name()]).any(|name| name.starts_with(word))
             });
-            let (own, etcds): (Vec<_>, Vec<_>) =
+            let (own, etcd_commands): (Vec<_>, Vec<_>) =
                 begin.partition(|it| OWN_COMMANDS.contains(&it.get_name()));
-            match (&etcds[..], &own[..]) {
+            match (&etcd_commands[..], &own[..]) {
                 ([only], _) | ([], [only]) => Some(*only),
                 _ => None,
             }
         })
     }
 
-    /// The long names and values of the flags in one argument, such as `-iwjson`.
+    /// Expands one argument, such as `-iwjson`, into the long names and values of its flags.
     fn flags(
         &self,
         arg: &OsStr,

@@ -1,7 +1,8 @@
-//! What the flags mean, checked. Every problem is one line that says what to do about it.
+//! The server's validated configuration, built from the raw flags. Each error is one line that says
+//! how to fix the problem.
 
 use super::auth_token::TokenOptions;
-use super::checks::{Checks, parse_url};
+use super::checks::{FlagReader, parse_url};
 use super::discovery::Discovery;
 use super::duration::nanos_or_zero;
 use super::flags::{Typed, truth};
@@ -23,48 +24,54 @@ use quorate::types::url::Url;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// etcd's bound: beyond it a dead leader goes unnoticed for too long.
+/// etcd's maximum election timeout. With a longer timeout, a dead leader goes unnoticed for too
+/// long.
 const ELECTION_MS_MAX: u64 = 50_000;
-/// etcd warns above this: large requests hold up everybody behind them.
+/// etcd warns about a higher `--max-request-bytes`, because a large request delays all requests
+/// behind it.
 const REQUEST_BYTES_RECOMMENDED_MAX: usize = 10 << 20;
-/// etcd warns above this: restart and catch-up of a member grow with the store.
+/// etcd warns about a higher quota, because restart and catch-up times grow with the store.
 const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 8 << 30;
-/// etcd's least: more often would be nothing but noise.
+/// etcd's minimum interval between watch progress notifications. More frequent ones would only be
+/// noise.
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
 /// No gRPC message is longer, so a higher `--max-request-bytes` changes nothing.
 const REQUEST_BYTES_MAX: usize = u32::MAX as usize;
-/// What etcd's `--initial-cluster` is if it is not given.
+/// etcd's default value of `--initial-cluster`.
 const INITIAL_CLUSTER_DEFAULT: &str = "default=http://localhost:2380";
 
-/// How connections without traffic are looked after.
+/// Keepalive settings for idle client connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
-    /// How often a silent client is pinged; 0 is never.
+    /// Interval between pings to an idle client; 0 disables pings.
     pub interval_ms: u64,
-    /// How long its answer may take.
+    /// Time to wait for the reply to a ping.
     pub timeout_ms: u64,
 }
 
+/// The validated configuration of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
     /// etcd's default directory, if `--data-dir` is not set.
     pub fallback_data_dir: Option<PathBuf>,
-    /// Where the log is, if not below `data_dir`.
+    /// The WAL directory, if it is not inside `data_dir`.
     pub wal_dir: Option<PathBuf>,
     pub listen_peer_urls: Vec<Url>,
     pub listen_client_urls: Vec<Url>,
-    /// HTTP and JSON are served here and no more at `listen_client_urls`; empty: they are there.
+    /// If not empty, HTTP and JSON requests are served at these URLs instead of
+    /// `listen_client_urls`.
     pub listen_client_http_urls: Vec<Url>,
-    /// Further places for metrics and health alone.
+    /// Additional URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
-    /// Sorted.
+    /// The peer URLs to advertise, sorted.
     pub advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
-    /// By name. Counts only while there is no data directory: call `check_bootstrap` then.
+    /// The initial members, sorted by name. Used only if the member has no data yet, in which case
+    /// the caller must validate them with `check_bootstrap`.
     pub initial_cluster: Vec<InitialMember>,
-    /// How to find them where `initial_cluster` names this member alone.
+    /// How to discover the initial members. If set, `initial_cluster` lists only this member.
     pub discovery: Option<Discovery>,
     pub cluster_token: String,
     pub cluster_state: ClusterState,
@@ -77,7 +84,7 @@ pub struct Config {
     pub election_ms: u64,
     pub pre_vote: bool,
     pub snapshot_count: u64,
-    /// Log entries kept below what is applied, for members that lag.
+    /// Number of applied Raft entries that are kept so that lagging followers can catch up.
     pub catchup_entries: u64,
     pub learners_max: usize,
     pub lost_ms: u64,
@@ -85,11 +92,12 @@ pub struct Config {
     pub finalize_upgrade_after_ms: u64,
     pub strict_reconfig: bool,
 
-    /// Bytes; `None` is no quota.
+    /// Storage quota; `None` disables the quota.
     pub quota_bytes: Option<u64>,
     pub cache_bytes: usize,
     pub auto_compaction: Option<Retention>,
-    /// Free space in the store that is given back at the start; 0 is none.
+    /// The store is defragmented at startup if it has at least this much free space; 0 disables
+    /// this.
     pub defrag_threshold_bytes: u64,
     pub unsafe_no_fsync: bool,
     pub memory_lock: bool,
@@ -97,32 +105,33 @@ pub struct Config {
 
     pub request_bytes_max: usize,
     pub txn_ops_max: usize,
-    /// Of one connection.
+    /// Maximum number of concurrent streams on one client connection.
     pub concurrent_streams_max: u32,
     pub keepalive: Keepalive,
     pub reuse_port: bool,
     pub reuse_address: bool,
-    /// Whether JSON is served.
+    /// Whether the JSON gateway is enabled.
     pub grpc_gateway: bool,
     pub console: bool,
-    /// Origins whose pages may ask; `*` is all.
+    /// Origins allowed by CORS; `*` allows all.
     pub cors: Vec<String>,
-    /// Host names that plain HTTP may use; `*` is all.
+    /// Host names accepted in HTTP requests without TLS; `*` allows all.
     pub host_whitelist: Vec<String>,
-    /// Below which host names begin with a keyspace's.
+    /// Clients that connect to the host `NAME.DOMAIN` under this domain use the keyspace `NAME`.
     pub keyspace_domain: Option<String>,
-    /// Ports that are one keyspace's alone.
+    /// Client URLs that each serve a single keyspace, with that keyspace's name.
     pub listen_keyspace_urls: Vec<(String, Url)>,
     pub auth_token: TokenOptions,
     pub auth_token_ttl_ms: u64,
     pub bcrypt_cost: u32,
     pub progress_interval_ms: u64,
     pub lease_checkpoints: bool,
-    /// Threads that serve clients, at least one.
+    /// Number of threads that serve clients; at least 1.
     pub client_threads: usize,
 
     pub log: LogOptions,
-    /// Applying, and answering, for longer is worth a warning.
+    /// A warning is logged if applying a request takes longer than this. `warning_request_ms` is
+    /// the corresponding threshold for a whole unary request.
     pub warning_apply_ms: u64,
     pub warning_request_ms: u64,
     pub metrics_extensive: bool,
@@ -139,27 +148,27 @@ impl ConfigError {
     }
 }
 
-fn wrong<T>(text: impl Into<String>) -> Result<T, ConfigError> {
+fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError(text.into()))
 }
 
 impl Config {
-    /// The error has a line for each thing that is wrong.
+    /// Validates the raw flags. The error has one line per problem.
     pub fn new(typed: &Typed, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
-        let mut checks = Checks { typed, problems: Vec::new(), warnings: Vec::new() };
-        let config = Config::read(&mut checks);
-        warnings.append(&mut checks.warnings);
-        let lines: Vec<_> = checks.problems.iter().map(|it| escape_controls(it, &[])).collect();
+        let mut reader = FlagReader { typed, problems: Vec::new(), warnings: Vec::new() };
+        let config = Config::read(&mut reader);
+        warnings.append(&mut reader.warnings);
+        let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
         match lines.is_empty() {
             true => Ok(config),
-            false => wrong(lines.join("\n")),
+            false => invalid(lines.join("\n")),
         }
     }
 
-    fn read(flags: &mut Checks<'_>) -> Config {
+    fn read(flags: &mut FlagReader<'_>) -> Config {
         let name = flags.text("name");
         if name.is_empty() || name.contains(['=', ',']) {
-            flags.wrong("--name must not be empty and must not contain '=' or ','");
+            flags.add_error("--name must not be empty and must not contain '=' or ','");
         }
         let listen_peer_urls = flags.listen_urls("listen-peer-urls");
         let listen_client_urls = flags.listen_urls("listen-client-urls");
@@ -169,28 +178,28 @@ impl Config {
         let advertise_client_urls = flags.advertised_urls("advertise-client-urls");
         let given = |name| flags.typed.given(name).is_some();
         if given("listen-client-urls") && !given("advertise-client-urls") {
-            flags.wrong(
+            flags.add_error(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly: \
                  set it to the URLs at which clients can reach this member",
             );
         }
-        let client_tls = security::of_clients(flags);
-        let peer_tls = security::of_peers(flags);
+        let client_tls = security::client_tls_options(flags);
+        let peer_tls = security::peer_tls_options(flags);
         security::check_urls(
             flags,
             (&client_tls, &[&listen_client_urls[..], &listen_client_http_urls].concat()),
             &listen_metrics_urls,
             (&peer_tls, &listen_peer_urls),
         );
-        let itself = InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
+        let this_member = InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
         let discovery = Discovery::read(flags);
         let data_dir = flags.path("data-dir");
         let fallback_data_dir = data_dir.is_none().then(|| PathBuf::from(format!("{name}.etcd")));
         let data_dir = data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.quorate")));
         let initial_cluster = match flags.typed.given("initial-cluster") {
-            None => vec![itself],
-            Some("") if discovery.is_some() => vec![itself],
-            Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![itself],
+            None => vec![this_member],
+            Some("") if discovery.is_some() => vec![this_member],
+            Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![this_member],
             Some(text) => parse_cluster(text).unwrap_or_else(|error| {
                 // etcd reads the flag only for a member without data.
                 let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
@@ -199,7 +208,7 @@ impl Config {
                         "{error} (this error is ignored: --initial-cluster is not used once the \
                          member has data)"
                     )),
-                    false => flags.wrong(error.0),
+                    false => flags.add_error(error.0),
                 }
                 Vec::new()
             }),
@@ -208,13 +217,13 @@ impl Config {
         let heartbeat_ms: u64 = flags.number("heartbeat-interval", 1);
         let election_ms: u64 = flags.number("election-timeout", 1);
         if election_ms < heartbeat_ms.saturating_mul(5) {
-            flags.wrong(format!(
+            flags.add_error(format!(
                 "--election-timeout[{election_ms}ms] should be at least as 5 times as \
                  --heartbeat-interval[{heartbeat_ms}ms]"
             ));
         }
         if election_ms > ELECTION_MS_MAX {
-            flags.wrong(format!(
+            flags.add_error(format!(
                 "--election-timeout[{election_ms}ms] is too long, and should be set less than \
                  {ELECTION_MS_MAX}ms"
             ));
@@ -239,14 +248,15 @@ impl Config {
         }
         let gates = gates(flags);
         let on = |name: &str| gates.contains(name);
-        // Members are compared all the time: what asks for it now and then has it.
-        flags.time("corrupt-check-time");
-        flags.time_of_at_least("compact-hash-check-time", "1ns");
-        flags.time("grpc-keepalive-min-time");
+        // Replicas are compared continuously, so the intervals of etcd's periodic checks are
+        // validated but not used.
+        flags.duration_ms("corrupt-check-time");
+        flags.duration_ms_at_least("compact-hash-check-time", "1ns");
+        flags.duration_ms("grpc-keepalive-min-time");
         let validity = flags.typed.value("self-signed-cert-validity");
         let makes_certificate = |tls: &TlsOptions| tls.auto && tls.cert_file.is_none();
         if validity == "0" && (makes_certificate(&client_tls) || makes_certificate(&peer_tls)) {
-            flags.wrong("--self-signed-cert-validity=0 is too small: it must be at least 1");
+            flags.add_error("--self-signed-cert-validity=0 is too small: it must be at least 1");
         }
         Config {
             data_dir,
@@ -278,9 +288,9 @@ impl Config {
             snapshot_count: flags.number("snapshot-count", 1),
             catchup_entries: flags.number("snapshot-catchup-entries", 0),
             learners_max: flags.number("max-learners", 0),
-            lost_ms: flags.time_of_at_least("keyspace-lost-after", "1s"),
+            lost_ms: flags.duration_ms_at_least("keyspace-lost-after", "1s"),
             hold_cluster_version: flags.switch("hold-cluster-version"),
-            finalize_upgrade_after_ms: flags.time_of_at_least("finalize-upgrade-after", "1s"),
+            finalize_upgrade_after_ms: flags.duration_ms_at_least("finalize-upgrade-after", "1s"),
             strict_reconfig: flags.switch("strict-reconfig-check"),
             quota_bytes,
             cache_bytes: match flags.typed.given("cache-bytes") {
@@ -298,9 +308,9 @@ impl Config {
             txn_ops_max: flags.number("max-txn-ops", 0),
             concurrent_streams_max: flags.number("max-concurrent-streams", 1),
             keepalive: {
-                let interval_ms = flags.time("grpc-keepalive-interval");
-                let timeout_ms = flags.time("grpc-keepalive-timeout");
-                // Either one switches the pings off.
+                let interval_ms = flags.duration_ms("grpc-keepalive-interval");
+                let timeout_ms = flags.duration_ms("grpc-keepalive-timeout");
+                // An interval or a timeout of 0 disables pings.
                 Keepalive { interval_ms: if timeout_ms == 0 { 0 } else { interval_ms }, timeout_ms }
             },
             reuse_port: flags.switch("socket-reuse-port"),
@@ -312,7 +322,7 @@ impl Config {
             keyspace_domain: {
                 let domain = flags.typed.value("keyspace-domain");
                 let domain = (!domain.is_empty()).then(|| naming::domain(domain)).transpose();
-                flags.take(domain.map_err(|error| format!("--keyspace-domain: {error}")), None)
+                flags.or_fallback(domain.map_err(|error| format!("--keyspace-domain: {error}")), None)
             },
             listen_keyspace_urls: {
                 let urls = flags.list("listen-keyspace-urls").into_iter().map(|text| {
@@ -324,14 +334,14 @@ impl Config {
                 });
                 let urls: Result<_, String> = urls.collect();
                 let urls = urls.map_err(|error| format!("--listen-keyspace-urls: {error}"));
-                flags.take(urls, Vec::new())
+                flags.or_fallback(urls, Vec::new())
             },
             auth_token: {
                 let token = TokenOptions::parse(flags.typed.value("auth-token"));
-                flags.take(token, TokenOptions::Simple)
+                flags.or_fallback(token, TokenOptions::Simple)
             },
             auth_token_ttl_ms: flags.number("auth-token-ttl", 1u64).saturating_mul(1000),
-            progress_interval_ms: match flags.time("watch-progress-notify-interval") {
+            progress_interval_ms: match flags.duration_ms("watch-progress-notify-interval") {
                 ms @ PROGRESS_INTERVAL_MIN_MS.. => ms,
                 ms => {
                     flags.warnings.push(format!(
@@ -360,8 +370,8 @@ impl Config {
                 n => n,
             },
             log: log_options(flags),
-            warning_apply_ms: flags.time("warning-apply-duration"),
-            warning_request_ms: flags.time("warning-unary-request-duration"),
+            warning_apply_ms: flags.duration_ms("warning-apply-duration"),
+            warning_request_ms: flags.duration_ms("warning-unary-request-duration"),
             traces: traces(flags),
             metrics_extensive: match flags.typed.value("metrics") {
                 "basic" => false,
@@ -376,7 +386,7 @@ impl Config {
         }
     }
 
-    /// Where the flags say that the member's files are.
+    /// Returns the configured location of the member's files.
     pub fn location(&self) -> Location {
         Location {
             data_dir: self.data_dir.clone(),
@@ -385,7 +395,7 @@ impl Config {
         }
     }
 
-    /// Who the flags say that the member and its cluster are.
+    /// Returns the configured identity of the member and its cluster.
     pub fn cluster(&self) -> ClusterOptions {
         ClusterOptions {
             name: self.name.clone(),
@@ -397,23 +407,23 @@ impl Config {
         }
     }
 
-    /// What `--initial-cluster` says of this member.
+    /// Returns this member's entry in `--initial-cluster`.
     pub fn own_entry(&self) -> Result<&InitialMember, ConfigError> {
         let cluster = self.cluster();
         let own = cluster.own_entry().map_err(ConfigError)?;
-        Ok(self.initial_cluster.iter().find(|entry| *entry == own).expect("it is a copy"))
+        Ok(self.initial_cluster.iter().find(|entry| *entry == own).expect("`cluster` was built from `initial_cluster`"))
     }
 
-    /// What must hold before a member without data may begin a cluster.
+    /// Checks that the configuration allows a member without data to bootstrap a cluster.
     pub fn check_bootstrap(&self, names: &Names) -> Result<(), ConfigError> {
         self.cluster().check_bootstrap(names).map_err(ConfigError)
     }
 }
 
-fn log_options(flags: &mut Checks<'_>) -> LogOptions {
+fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
     let text = flags.typed.value("log-level");
     let level = logging::level(text).unwrap_or_else(|| {
-        flags.wrong(format!(
+        flags.add_error(format!(
             "--log-level={text} is invalid: expected debug, info, warn, error, panic or fatal"
         ));
         tracing::level_filters::LevelFilter::INFO
@@ -424,7 +434,7 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
     };
     if flags.typed.value("logger") != "zap" {
         let logger = flags.typed.value("logger");
-        flags.wrong(format!("--logger={logger} is not supported: expected zap"));
+        flags.add_error(format!("--logger={logger} is not supported: expected zap"));
     }
     let mut outputs = Vec::new();
     for name in flags.list("log-outputs") {
@@ -441,23 +451,23 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
     let rotation = flags.switch("enable-log-rotation").then(|| {
         let files = outputs.iter().filter(|output| matches!(output, Output::File(_))).count();
         if files != 1 {
-            flags.wrong(
+            flags.add_error(
                 "--log-outputs requires a single file path when --enable-log-rotation is set",
             );
         }
         let text = flags.typed.value("log-rotation-config-json");
         match Rotation::parse(text) {
-            Ok((rotation, idle)) => {
-                if !idle.is_empty() {
-                    let idle = idle.join(", ");
+            Ok((rotation, ignored)) => {
+                if !ignored.is_empty() {
+                    let ignored = ignored.join(", ");
                     let warning =
-                        format!("--log-rotation-config-json: {idle}: no effect in quorate");
+                        format!("--log-rotation-config-json: {ignored}: no effect in quorate");
                     flags.warnings.push(warning);
                 }
                 Some(rotation)
             }
             Err(why) => {
-                flags.wrong(format!("--log-rotation-config-json: {why}"));
+                flags.add_error(format!("--log-rotation-config-json: {why}"));
                 None
             }
         }
@@ -465,13 +475,13 @@ fn log_options(flags: &mut Checks<'_>) -> LogOptions {
     LogOptions { level, format, outputs, rotation: rotation.flatten() }
 }
 
-fn traces(flags: &mut Checks<'_>) -> Option<TraceOptions> {
+fn traces(flags: &mut FlagReader<'_>) -> Option<TraceOptions> {
     let rate = flags.number("distributed-tracing-sampling-rate", i64::MIN);
     if !flags.switch("enable-distributed-tracing") {
         return None;
     }
     let per_million = rate.try_into().ok().filter(|rate| *rate <= 1_000_000);
-    let per_million = flags.take(
+    let per_million = flags.or_fallback(
         per_million.ok_or(format!(
             "--distributed-tracing-sampling-rate={rate} is outside the range 0 to 1000000"
         )),
@@ -485,20 +495,21 @@ fn traces(flags: &mut Checks<'_>) -> Option<TraceOptions> {
     })
 }
 
-/// `--auto-compaction-*`: hours without a unit, as in etcd.
-fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
+/// Parses the `--auto-compaction-*` flags. In periodic mode a bare number means hours, as in etcd.
+fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
     let text = flags.typed.value("auto-compaction-retention");
     match flags.typed.value("auto-compaction-mode") {
         "periodic" | "revision" | "" if text.is_empty() => None,
         "periodic" | "" => {
             let ms = match text.parse::<u64>() {
                 Ok(hours) => hours.saturating_mul(3_600_000),
-                Err(_) => flags.time("auto-compaction-retention"),
+                Err(_) => flags.duration_ms("auto-compaction-retention"),
             };
             (ms > 0).then_some(Retention::Time { ms })
         }
         "revision" => {
-            // Always decimal. etcd takes a duration here too, and counts its nanoseconds.
+            // The count is always decimal. etcd also accepts a duration here, and uses its
+            // nanoseconds as the count.
             let count = text.parse::<u64>().ok().or_else(|| {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(
@@ -511,11 +522,11 @@ fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
             });
             let count = count.and_then(|count| count.try_into().ok());
             let why = format!("--auto-compaction-retention={text} is not a number of revisions");
-            let count = flags.take(count.ok_or(why), 0);
+            let count = flags.or_fallback(count.ok_or(why), 0);
             (count > 0).then_some(Retention::Revisions(count))
         }
         other => {
-            flags.wrong(format!(
+            flags.add_error(format!(
                 "--auto-compaction-mode={other} is invalid: expected periodic or revision"
             ));
             None
@@ -523,7 +534,7 @@ fn auto_compaction(flags: &mut Checks<'_>) -> Option<Retention> {
     }
 }
 
-/// etcd's feature gates of 3.6 and 3.7, and the switches of 3.5 that became some of them.
+/// The feature gates of etcd 3.6 and 3.7, each with the etcd 3.5 flag that it replaced, if any.
 const GATES: [(&str, Option<&str>); 9] = [
     ("CompactHashCheck", Some("experimental-compact-hash-check-enabled")),
     ("FastLeaseKeepAlive", None),
@@ -535,64 +546,64 @@ const GATES: [(&str, Option<&str>); 9] = [
     ("StopGRPCServiceOnDefrag", Some("experimental-stop-grpc-service-on-defrag")),
     ("TxnModeWriteWithSharedBuffer", Some("experimental-txn-mode-write-with-shared-buffer")),
 ];
-/// What these ask for is here; the others have nothing to switch.
-const GATES_THAT_ACT: [&str; 4] =
+/// The feature gates whose features Quorate implements. The other gates have no effect.
+const IMPLEMENTED_GATES: [&str; 4] =
     ["CompactHashCheck", "InitialCorruptCheck", "LeaseCheckpoint", "LeaseCheckpointPersist"];
 
-/// The gates that are open by request.
-fn gates(flags: &mut Checks<'_>) -> BTreeSet<&'static str> {
-    let mut open = BTreeSet::new();
+/// Returns the feature gates that the flags enable.
+fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
+    let mut enabled = BTreeSet::new();
     for (gate, switch) in GATES {
         if switch.is_some_and(|switch| flags.typed.given(switch).is_some() && flags.switch(switch))
         {
-            open.insert(gate);
+            enabled.insert(gate);
         }
     }
-    let mut idle = Vec::new();
+    let mut ignored = Vec::new();
     for part in flags.list("feature-gates") {
         let Some((name, Some(on))) =
             part.split_once('=').map(|(name, on)| (name.trim(), truth(on.trim())))
         else {
-            flags.wrong(format!("--feature-gates: {part} is not name=true or name=false"));
+            flags.add_error(format!("--feature-gates: {part} is not name=true or name=false"));
             continue;
         };
         let all = name == "AllAlpha" || name == "AllBeta";
         let Some((gate, _)) = GATES.iter().find(|(gate, _)| *gate == name) else {
             if !all {
-                flags.wrong(format!("--feature-gates: unrecognized feature gate: {name}"));
+                flags.add_error(format!("--feature-gates: unrecognized feature gate: {name}"));
             } else if on {
-                idle.push(part);
+                ignored.push(part);
             }
             continue;
         };
         if !on {
-            open.remove(gate);
+            enabled.remove(gate);
             continue;
         }
-        open.insert(gate);
-        if !GATES_THAT_ACT.contains(gate) {
-            idle.push(part);
+        enabled.insert(gate);
+        if !IMPLEMENTED_GATES.contains(gate) {
+            ignored.push(part);
         }
     }
-    if !idle.is_empty() {
+    if !ignored.is_empty() {
         flags
             .warnings
-            .push(format!("these feature gates have no effect in quorate: {}", idle.join(", ")));
+            .push(format!("these feature gates have no effect in quorate: {}", ignored.join(", ")));
     }
-    open
+    enabled
 }
 
-/// `name=url,name=url`: a name that comes more than once has several URLs.
+/// Parses `name=url,name=url`. A name that is repeated gets several URLs.
 pub(super) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigError> {
     let mut members: BTreeMap<&str, Vec<Url>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let Some((name, url)) = part.split_once('=').filter(|(name, _)| !name.is_empty()) else {
-            return wrong(format!("--initial-cluster: \"{part}\" is not name=URL"));
+            return invalid(format!("--initial-cluster: \"{part}\" is not name=URL"));
         };
         let urls = url.split(',').map(parse_url).collect::<Result<Vec<Url>, String>>();
         for url in urls.map_err(|why| ConfigError(format!("--initial-cluster: {why}")))? {
             if let Some(other) = members.iter().find(|(_, urls)| urls.contains(&url)) {
-                return wrong(format!(
+                return invalid(format!(
                     "--initial-cluster: {url} is given for both {} and {name}: each member needs \
                      its own URL",
                     other.0
@@ -602,7 +613,7 @@ pub(super) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
         }
     }
     if members.is_empty() {
-        return wrong("--initial-cluster is empty: list every initial member as name=URL");
+        return invalid("--initial-cluster is empty: list every initial member as name=URL");
     }
     let member = |(name, mut peer_urls): (&str, Vec<Url>)| {
         peer_urls.sort();
@@ -696,7 +707,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn each_mistake_says_what_to_do() {
+    fn each_error_says_what_to_do() {
         let two = "--initial-cluster=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380";
         for (args, part) in [
             (&["--listen-metrics-urls=localhost:1"][..], "URL scheme must be http, https, unix"),
@@ -736,7 +747,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_lone_member_may_advertise_everything_with_a_warning() {
+    fn advertising_a_wildcard_address_causes_a_warning() {
         let args = [
             "--listen-client-urls=http://0.0.0.0:2379",
             "--advertise-client-urls=http://0.0.0.0:2379",
@@ -751,9 +762,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn all_mistakes_are_told_at_once() {
+    fn all_errors_are_reported_at_once() {
         let args = ["--heartbeat-interval=x", "--log-format=\n", "--listen-peer-urls=a,ftp://b:1"];
-        let error = config(&args).expect_err("four mistakes").to_string();
+        let error = config(&args).expect_err("four errors").to_string();
         assert_eq!(error.lines().count(), 4, "{error}");
     }
 
@@ -767,9 +778,9 @@ pub(super) mod tests {
         let options = log(&args).expect("valid");
         assert_eq!(options.outputs, [Output::Stdout, Output::File("/a".into())]);
         assert_eq!((options.rotation.is_some(), options.format), (true, Format::Console));
-        for wrong in [&["--enable-log-rotation"][..], &["--logger=capnslog"], &["--log-format=xml"]]
+        for invalid in [&["--enable-log-rotation"][..], &["--logger=capnslog"], &["--log-format=xml"]]
         {
-            log(wrong).expect_err("wrong");
+            log(invalid).expect_err("wrong");
         }
     }
 

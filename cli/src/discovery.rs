@@ -1,11 +1,12 @@
-//! Who begins a cluster with this member, where `--initial-cluster` does not say it: what DNS has below
-//! `--discovery-srv`, or what all of them write into an etcd that runs (`--discovery-endpoints`).
+//! Discovers the initial members when `--initial-cluster` is not given: from DNS SRV records
+//! (`--discovery-srv`), or from a running etcd in which every member registers
+//! (`--discovery-endpoints`).
 //!
-//! Asked only by a member without data. What is found takes the place of `--initial-cluster`;
-//! nothing else depends on where that came from. Records and keys are etcd's, so members of either
-//! kind could look at them.
+//! Only a member without data runs discovery. The result replaces `--initial-cluster`, and no other
+//! code depends on where the list came from. The records and keys have etcd's format, so both etcd
+//! and Quorate members can read them.
 
-use super::checks::Checks;
+use super::checks::FlagReader;
 use super::config::{Config, InitialMember, joined, parse_cluster};
 use super::ctl::connect::{Connection, Secret};
 use super::ctl::text;
@@ -22,19 +23,20 @@ use quorate::types::url::Url;
 use std::borrow::Cow;
 use std::time::Duration;
 
-/// Between two looks at who has come, and two attempts at a registry that does not answer.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// Interval between polls for newly registered members, and between retries when the discovery
+/// service does not respond.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
     /// SRV records of `_etcd-server[-ssl][-SERVICE]._tcp.DOMAIN`.
     Dns { domain: String, service: String },
-    /// Keys below `/_etcd/registry/TOKEN`.
+    /// Keys with the prefix `/_etcd/registry/TOKEN` in a running etcd.
     Registry { connection: Box<Connection>, token: String },
 }
 
 impl Discovery {
-    pub(super) fn read(flags: &mut Checks<'_>) -> Option<Discovery> {
+    pub(super) fn read(flags: &mut FlagReader<'_>) -> Option<Discovery> {
         let domain = flags.text("discovery-srv");
         let service = flags.text("discovery-srv-name");
         let endpoints = flags.list("discovery-endpoints");
@@ -42,23 +44,23 @@ impl Discovery {
         let is_listed = !flags.text("initial-cluster").is_empty();
         let ways = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
         if ways.iter().filter(|way| **way).count() > 1 {
-            flags.wrong(
+            flags.add_error(
                 "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                  \"discovery-endpoints\" or \"discovery-srv\"",
             );
         }
         if token.is_empty() != endpoints.is_empty() {
-            flags.wrong("both --discovery-token and --discovery-endpoints must be set");
+            flags.add_error("both --discovery-token and --discovery-endpoints must be set");
         }
         let (cert_file, key_file) = (flags.path("discovery-cert"), flags.path("discovery-key"));
         if cert_file.is_some() != key_file.is_some() {
-            flags.wrong("--discovery-cert and --discovery-key must both be given");
+            flags.add_error("--discovery-cert and --discovery-key must both be given");
         }
         let (mut user, password) = (flags.text("discovery-user"), flags.text("discovery-password"));
         if !password.is_empty() {
             user = format!("{user}:{password}");
         }
-        let command_timeout = Duration::from_millis(flags.time("discovery-request-timeout"));
+        let command_timeout = Duration::from_millis(flags.duration_ms("discovery-request-timeout"));
         match (domain.is_empty(), endpoints.is_empty()) {
             (true, true) => None,
             (false, _) => Some(Discovery::Dns { domain, service }),
@@ -78,12 +80,13 @@ impl Discovery {
     }
 }
 
-/// The configuration with all first members in it, for a member that has no data yet.
-pub async fn complete<'a>(config: &'a Config, io: &Io) -> Result<Cow<'a, Config>, String> {
+/// Returns `config` with the discovered members as its `initial_cluster`, or unchanged if discovery
+/// is not configured. Called only for a member that has no data yet.
+pub async fn discover_members<'a>(config: &'a Config, io: &Io) -> Result<Cow<'a, Config>, String> {
     let Some(discovery) = &config.discovery else { return Ok(Cow::Borrowed(config)) };
     let found = match discovery {
         Discovery::Dns { domain, service } => {
-            by_dns(config, &resolver()?, domain, service, io).await?
+            discover_by_dns(config, &resolver()?, domain, service, io).await?
         }
         Discovery::Registry { connection, token } => {
             Registry { connection, token, io }.join(config).await?
@@ -104,12 +107,13 @@ fn resolver() -> Result<TokioResolver, String> {
     resolver.map_err(|error| format!("--discovery-srv: {error}"))
 }
 
-/// Where a domain says that clients find the members.
+/// Looks up the URLs in a domain's SRV records, with the system's DNS configuration.
 pub async fn servers(kind: &str, domain: &str, service: &str) -> Result<Vec<Url>, String> {
     records(&resolver()?, kind, domain, service).await
 }
 
-/// The SRV records of `_KIND-ssl[-SERVICE]._tcp.DOMAIN` and `_KIND[-SERVICE]._tcp.DOMAIN`, as URLs.
+/// Returns the SRV records of `_KIND-ssl[-SERVICE]._tcp.DOMAIN` and `_KIND[-SERVICE]._tcp.DOMAIN`
+/// as URLs.
 async fn records(
     resolver: &TokioResolver,
     kind: &str,
@@ -144,7 +148,7 @@ async fn records(
     Ok(urls)
 }
 
-async fn by_dns(
+async fn discover_by_dns(
     config: &Config,
     resolver: &TokioResolver,
     domain: &str,
@@ -167,7 +171,7 @@ async fn by_dns(
             joined(&config.advertise_peer_urls)
         ));
     }
-    // The records know no names, and each member knows its own alone.
+    // SRV records carry no member names, so the other members are named after their `host:port`.
     let name = |url: &Url| if is_own(url) { config.name.clone() } else { url.authority() };
     Ok(urls
         .iter()
@@ -175,8 +179,8 @@ async fn by_dns(
         .collect())
 }
 
-/// An etcd where first members meet: each writes `name=URL` under its id, and those that came first
-/// are the cluster, as many as the key `_config/size` says.
+/// A client of the etcd discovery service. Each member writes `name=URL` under its member ID. The
+/// first N members to register form the cluster, where N is the value of the key `_config/size`.
 struct Registry<'a> {
     connection: &'a Connection,
     token: &'a str,
@@ -185,8 +189,8 @@ struct Registry<'a> {
 
 impl Registry<'_> {
     async fn join(&self, config: &Config) -> Result<Vec<InitialMember>, String> {
-        let below = format!("/_etcd/registry/{}", self.token);
-        let size_key = format!("{below}/_config/size");
+        let prefix = format!("/_etcd/registry/{}", self.token);
+        let size_key = format!("{prefix}/_config/size");
         let found = self.read(&size_key, "").await;
         let size = found.first().ok_or_else(|| {
             format!(
@@ -201,21 +205,21 @@ impl Registry<'_> {
 
         let urls: Vec<String> = config.advertise_peer_urls.iter().map(Url::to_string).collect();
         let id = membership::member_id(&urls, self.token, None);
-        let own_key = format!("{below}/members/{:x}", id.0);
+        let own_key = format!("{prefix}/members/{:x}", id.0);
         let own =
             urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
-        let mut has_told = false;
+        let mut has_logged = false;
         loop {
-            // '0' comes after '/': all that is below.
+            // '0' is the byte after '/', so this range covers all keys under `members/`.
             let mut found =
-                self.read(&format!("{below}/members/"), &format!("{below}/members0")).await;
+                self.read(&format!("{prefix}/members/"), &format!("{prefix}/members0")).await;
             found.sort_by_key(|pair| pair.create_revision);
             found.truncate(size);
             if !found.iter().any(|pair| pair.key == own_key.as_bytes()) {
                 if found.len() == size {
                     return Err(format!(
                         "discovery: cluster is full: {size} other members have already registered \
-                         under the discovery prefix {below}"
+                         under the discovery prefix {prefix}"
                     ));
                 }
                 self.write(&own_key, &own).await;
@@ -227,7 +231,7 @@ impl Registry<'_> {
                 return parse_cluster(&all)
                     .map_err(|error| format!("discovery: invalid peer URL: {error}"));
             }
-            if !std::mem::replace(&mut has_told, true) {
+            if !std::mem::replace(&mut has_logged, true) {
                 tracing::info!(
                     size,
                     "found-peers" = found.len(),
@@ -241,23 +245,23 @@ impl Registry<'_> {
     async fn read(&self, key: &str, range_end: &str) -> Vec<mvccpb::KeyValue> {
         let (key, range_end) = (key.to_string().into(), range_end.to_string().into());
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
-        match self.ask(Request::RequestRange(range)).await {
-            Some(Response::ResponseRange(told)) => told.kvs,
+        match self.send(Request::RequestRange(range)).await {
+            Some(Response::ResponseRange(response)) => response.kvs,
             _ => Vec::new(),
         }
     }
 
     async fn write(&self, key: &str, value: &str) {
         let (key, value) = (key.to_string().into(), value.to_string().into());
-        self.ask(Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })).await;
+        self.send(Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })).await;
     }
 
-    /// What the first endpoint that answers says. Goes on until one does: a cluster that is being
-    /// built may come up before what it meets at.
-    async fn ask(&self, request: Request) -> Option<Response> {
+    /// Sends a request to each endpoint in turn until one responds. Retries forever, because the
+    /// new cluster may start before its discovery service.
+    async fn send(&self, request: Request) -> Option<Response> {
         let success = vec![pb::RequestOp { request: Some(request) }];
         let txn = pb::TxnRequest { success, ..Default::default() };
-        let mut told = String::new();
+        let mut last_error = String::new();
         loop {
             for endpoint in &self.connection.endpoints {
                 let answer = match self.connection.channel(endpoint).await {
@@ -266,9 +270,9 @@ impl Registry<'_> {
                 };
                 match answer {
                     Ok(answer) => return answer.into_inner().responses.pop()?.response,
-                    Err(error) if error != told => {
+                    Err(error) if error != last_error => {
                         tracing::warn!(endpoint, error, "retry connecting to discovery service");
-                        told = error;
+                        last_error = error;
                     }
                     Err(_) => {}
                 }
@@ -278,7 +282,7 @@ impl Registry<'_> {
     }
 
     async fn wait(&self) {
-        self.io.clock.sleep_until(self.io.clock.now() + LOOK_AGAIN).await;
+        self.io.clock.sleep_until(self.io.clock.now() + POLL_INTERVAL).await;
     }
 }
 
@@ -293,28 +297,29 @@ mod tests {
     use quorate::io::tokio_backend;
     use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
-    /// Answers from now on with two members of `_etcd-server-one._tcp.example.com`.
+    /// Starts a DNS server with two SRV records for `_etcd-server-one._tcp.example.com`, and
+    /// returns its port.
     fn name_server() -> u16 {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
         let port = socket.local_addr().expect("it has one").port();
         std::thread::spawn(move || {
             let mut bytes = [0; 512];
             while let Ok((len, from)) = socket.recv_from(&mut bytes) {
-                let asked = Message::from_vec(&bytes[..len]).expect("a question");
-                let query = asked.queries[0].clone();
-                let mut told = Message::response(asked.metadata.id, OpCode::Query);
+                let request = Message::from_vec(&bytes[..len]).expect("a question");
+                let query = request.queries[0].clone();
+                let mut response = Message::response(request.metadata.id, OpCode::Query);
                 match query.name().to_utf8() == "_etcd-server-one._tcp.example.com." {
                     true => {
                         for port in [2381, 2380] {
                             let host = Name::from_ascii("localhost.").expect("a name");
                             let srv = RData::SRV(SRV::new(0, 0, port, host));
-                            told.add_answer(Record::from_rdata(query.name().clone(), 1, srv));
+                            response.add_answer(Record::from_rdata(query.name().clone(), 1, srv));
                         }
                     }
-                    false => told.metadata.response_code = ResponseCode::NXDomain,
+                    false => response.metadata.response_code = ResponseCode::NXDomain,
                 }
-                told.add_query(query);
-                socket.send_to(&told.to_vec().expect("it fits"), from).expect("sent");
+                response.add_query(query);
+                socket.send_to(&response.to_vec().expect("it fits"), from).expect("sent");
             }
         });
         port
@@ -333,23 +338,23 @@ mod tests {
         let args = ["--name=me", "--discovery-srv=example.com", "--discovery-srv-name=one"];
         let found = async |more: &[&str], service| {
             let config = config(&[&args[..], more].concat()).expect("valid");
-            by_dns(&config, &resolver, "example.com", service, &io).await
+            discover_by_dns(&config, &resolver, "example.com", service, &io).await
         };
         let advertise = "--initial-advertise-peer-urls=http://127.0.0.1:2381";
         let members = found(&[advertise], "one").await.expect("there are records");
-        let told: Vec<(&str, String)> =
+        let names: Vec<(&str, String)> =
             members.iter().map(|m| (m.name.as_str(), joined(&m.peer_urls))).collect();
         let (other, own) = ("http://localhost:2380", "http://localhost:2381");
-        assert_eq!(told, [("localhost:2380", other.to_owned()), ("me", own.to_owned())]);
-        let strange = found(&["--initial-advertise-peer-urls=http://127.0.0.1:7"], "one").await;
-        let error = strange.expect_err("nobody is there");
+        assert_eq!(names, [("localhost:2380", other.to_owned()), ("me", own.to_owned())]);
+        let unlisted = found(&["--initial-advertise-peer-urls=http://127.0.0.1:7"], "one").await;
+        let error = unlisted.expect_err("nobody is there");
         assert!(error.contains("cannot find local etcd member \"me\" in SRV records"), "{error}");
         let error = found(&[advertise], "").await.expect_err("no records");
         assert!(error.contains("querying DNS SRV records for _etcd-server-ssl._tcp"), "{error}");
     }
 
     #[test]
-    fn there_is_one_way_to_find_them() {
+    fn bootstrap_and_discovery_flags_are_exclusive() {
         let both = ["--discovery-srv=a", "--initial-cluster=default=http://localhost:2380"];
         let error = |args: &[&str]| config(args).expect_err("wrong").to_string();
         assert!(error(&both).contains("multiple discovery"));
@@ -357,7 +362,7 @@ mod tests {
         assert!(half.contains("both --discovery-token and --discovery-endpoints"));
         let whole = ["--discovery-token=t", "--discovery-endpoints=http://a:1,http://b:1"];
         let config = config(&whole).expect("valid");
-        // It takes the place of the token that keeps clusters apart.
+        // The discovery token replaces `--initial-cluster-token`.
         assert_eq!(config.cluster_token, "t");
         assert!(matches!(config.discovery, Some(Discovery::Registry { .. })));
     }

@@ -1,5 +1,6 @@
-//! Every port of the member, opened before anything is touched: a port in use or a certificate that
-//! is no use ends the start with nothing done, and who connects early waits.
+//! Opens all of the member's listeners before its data is modified. A port in use or an unusable
+//! certificate therefore fails the start early, and clients that connect during startup wait
+//! instead of being refused.
 
 mod reverse_dns;
 
@@ -12,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-pub struct Doors {
+/// The member's bound peer and client listeners.
+pub struct Listeners {
     pub peers: PeerNet,
     pub clients: ClientPorts,
 }
@@ -20,22 +22,23 @@ pub struct Doors {
 pub struct ClientPorts {
     pub open: Vec<OpenPort>,
     pub options: ServerOptions,
-    /// Who speaks HTTP at the peers' ports.
-    pub strangers: mpsc::Receiver<Guest>,
+    /// Connections to the peer ports that speak HTTP instead of the peer protocol.
+    pub peer_http: mpsc::Receiver<Guest>,
 }
 
-impl Doors {
-    pub fn open(config: &Config) -> Result<Doors, String> {
+impl Listeners {
+    pub fn open(config: &Config) -> Result<Listeners, String> {
         let socket = SocketOptions { reuse_port: config.reuse_port };
         let clients = endpoints(config);
         let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
-        // Probes and scrapers ask without certificates, on a port of their own.
-        warn_of_plain(&config.client_tls, config.listen_client_urls.iter());
+        // The metrics URLs get no warning, because probes and scrapers use that separate port
+        // without TLS.
+        warn_if_plaintext(&config.client_tls, config.listen_client_urls.iter());
         let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
-        warn_of_plain(&config.client_tls, of_keyspaces);
-        warn_of_plain(&config.peer_tls, config.listen_peer_urls.iter());
+        warn_if_plaintext(&config.client_tls, of_keyspaces);
+        warn_if_plaintext(&config.peer_tls, config.listen_peer_urls.iter());
         let options = ServerOptions {
-            secure: side(config, &config.client_tls, Port::Clients, &urls, false)?,
+            secure: tls_config(config, &config.client_tls, Port::Clients, &urls, false)?,
             socket,
             streams_max: config.concurrent_streams_max,
             keepalive_interval: match config.keepalive.interval_ms {
@@ -51,12 +54,12 @@ impl Doors {
             )
         })?;
 
-        let (guests, strangers) = net::guests();
+        let (guests, peer_http) = net::guests();
         let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
-        // Others may be reached by certificates even where this member listens without.
+        // Other members may have TLS URLs even if this member listens without TLS.
         let mut known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
         let dials = known.any(|url| url.scheme().is_secure());
-        let secure = side(config, &config.peer_tls, Port::Peers, &urls, dials)?;
+        let secure = tls_config(config, &config.peer_tls, Port::Peers, &urls, dials)?;
         let peers = PeerNet::new(secure, Some(guests));
         for url in urls {
             peers.bind(&url.address(), socket).map_err(|error| {
@@ -66,12 +69,12 @@ impl Doors {
                 )
             })?;
         }
-        Ok(Doors { peers, clients: ClientPorts { open, options, strangers } })
+        Ok(Listeners { peers, clients: ClientPorts { open, options, peer_http } })
     }
 }
 
 fn endpoints(config: &Config) -> Vec<Endpoint> {
-    // HTTP with ports of its own is not served at the others.
+    // If HTTP has its own URLs, the client URLs serve only gRPC.
     let main = match config.listen_client_http_urls.is_empty() {
         true => Serves::Everything,
         false => Serves::Grpc,
@@ -93,7 +96,7 @@ fn endpoints(config: &Config) -> Vec<Endpoint> {
     .collect()
 }
 
-fn warn_of_plain<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) {
+fn warn_if_plaintext<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) {
     for url in urls.filter(|url| options.is_on() && !url.scheme().is_secure()) {
         tracing::warn!(
             %url,
@@ -103,8 +106,9 @@ fn warn_of_plain<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) 
     }
 }
 
-/// The certificates of one side, if any URL or the flags ask for them.
-fn side(
+/// Loads the TLS configuration for client or peer connections. Returns `None` if no URL in `urls`
+/// uses TLS and this member dials no TLS URL.
+fn tls_config(
     config: &Config,
     options: &TlsOptions,
     port: Port,

@@ -1,6 +1,6 @@
-//! Times as Go writes them: `300ms`, `1h30m`, `1.5s`, `0`.
+//! Durations in Go's syntax: `300ms`, `1h30m`, `1.5s`, `0`.
 
-/// Nanoseconds. None for what is no time, is below zero, or does not fit.
+/// Parses a duration into nanoseconds. Returns `None` if it is malformed, negative or too large.
 pub fn nanos(text: &str) -> Option<u64> {
     if text == "0" || text == "+0" {
         return Some(0);
@@ -31,7 +31,7 @@ pub fn nanos(text: &str) -> Option<u64> {
         let whole = if whole.is_empty() { 0 } else { whole.parse::<u64>().ok()? };
         let part = match part {
             "" => 0,
-            // Less than a nanosecond is nothing.
+            // Fractions of a nanosecond are truncated.
             part => (format!("0.{part}").parse::<f64>().ok()? * each as f64) as u64,
         };
         total = total.checked_add(whole.checked_mul(each)?)?.checked_add(part)?;
@@ -48,12 +48,12 @@ pub fn nanos_or_zero(text: &str) -> Option<u64> {
     }
 }
 
-/// Milliseconds, rounded up: what is more than nothing stays that.
+/// Parses a duration into milliseconds. Rounds up, so that a positive duration never becomes 0.
 pub fn millis(text: &str) -> Option<u64> {
     nanos_or_zero(text).map(|nanos| nanos.div_ceil(1_000_000))
 }
 
-/// In the largest unit that leaves nothing over.
+/// Formats milliseconds in the largest unit that divides them evenly.
 pub fn text(ms: u64) -> String {
     let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let (scale, unit) = units.into_iter().find(|it| ms.is_multiple_of(it.0)).unwrap_or((1, "ms"));

@@ -1,8 +1,9 @@
-//! What `--help` and the man pages show of each command at work. A test reads every line as a command line.
+//! Usage examples for `--help` and the man pages. A test checks that every example parses.
 
 use clap::Command;
 
-/// A line stands under the command that it begins with, and under that command's parent.
+/// The examples of `ctl`, one per line. Each is shown in the help of its command and of that
+/// command's parent.
 pub const CTL: &str = "\
 get config/ --prefix --keys-only
 get greeting --rev=7
@@ -99,19 +100,19 @@ backup verify /mnt/backups --to-time=2026-12-17T21:24:40Z
 hashkv backup.db --rev=1000
 completion bash > quorateutl.bash";
 
-/// The tool with its examples below each command.
-pub fn added(tool: Command, all: &str) -> Command {
+/// Adds the examples in `all` to the help of the matching subcommands of `tool`.
+pub fn add_examples(tool: Command, all: &str) -> Command {
     let name = tool.get_name().to_string();
-    below(tool, &name, "", all)
+    add_to_subcommands(tool, &name, "", all)
 }
 
-fn below(command: Command, tool: &str, path: &str, all: &str) -> Command {
+fn add_to_subcommands(command: Command, tool: &str, path: &str, all: &str) -> Command {
     command.mut_subcommands(|one| {
         let path = format!("{path}{} ", one.get_name());
         let own = all.lines().filter(|line| format!("{line} ").starts_with(&path));
         let own: String = own.map(|line| format!("\n  {tool} {line}")).collect();
         let one = if own.is_empty() { one } else { one.after_help(format!("Examples:{own}")) };
-        below(one, tool, &path, all)
+        add_to_subcommands(one, tool, &path, all)
     })
 }
 

@@ -1,13 +1,13 @@
-//! `--config-file`: the flags' settings as YAML, of which JSON is a part, with etcd's keys.
+//! Reads `--config-file`: the server's settings as YAML (or JSON), with etcd's keys.
 //!
-//! Its keys are the flags' names; certificates, socket options and discovery have maps of their
-//! own. Times may be written as flags take them, or as nanoseconds, as etcd wants them. Keys that
-//! mean nothing are a warning, since etcd passes over them. Letter case does not matter in keys; of
-//! two keys that differ only in case, the later one in byte order counts, as in etcd.
+//! The keys are the flag names, except that TLS, socket and discovery settings are in nested maps.
+//! A duration may have a unit, as in a flag, or be a number of nanoseconds, as etcd requires. An
+//! unknown key only causes a warning, because etcd ignores it. Keys are case-insensitive. If two
+//! keys differ only in case, the later one in byte order wins, as in etcd.
 
 use super::flags::{Typed, find, nearest};
 use super::go_number::{octal_warning, yaml_integer};
-use super::table::{FORGOTTEN, Value};
+use super::table::{OBSOLETE, Value};
 use super::yaml::{self, FILE_BYTES_MAX, Node};
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -15,13 +15,14 @@ use std::path::Path;
 use std::rc::Rc;
 use yaml_rust2::Yaml;
 
-/// Unknown keys that the warning names, and characters of each.
+/// Maximum number of unknown keys that the warning lists. Each is cut to `UNKNOWN_CHARS_MAX`
+/// characters.
 const UNKNOWN_NAMED_MAX: usize = 20;
 const UNKNOWN_CHARS_MAX: usize = 80;
 
 type Settings = BTreeMap<String, Rc<Node>>;
 
-/// The maps within, and what their keys are as flags.
+/// The nested maps of the file, each with its keys and the flags that they set.
 const MAPS: &[(&str, &[(&str, &str)])] = &[
     (
         "client-transport-security",
@@ -51,7 +52,7 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
             ("trusted-ca-file", "peer-trusted-ca-file"),
         ],
     ),
-    // etcd has no key of its own for revocation lists, but takes the names of its Go fields.
+    // etcd defines no keys for revocation lists, but accepts the names of its Go struct fields.
     ("clienttlsinfo", &[("crlfile", "client-crl-file")]),
     ("peertlsinfo", &[("crlfile", "peer-crl-file")]),
     (
@@ -78,8 +79,8 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
     ),
 ];
 
-/// What counts when the flags name a file: the file alone. A mistyped flag is a mistake all the
-/// same.
+/// Reads the settings from the file. They replace all command-line flags, but the errors and
+/// warnings in `flags` are still reported.
 pub fn read(path: &Path, flags: Typed) -> Typed {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
@@ -90,13 +91,13 @@ pub fn read(path: &Path, flags: Typed) -> Typed {
         nothing.problems.push(format!("--config-file={}: {why}", path.display()));
         nothing
     });
-    typed.judge();
+    typed.check_support();
     typed.problems.splice(0..0, flags.problems);
     typed.warnings.splice(0..0, flags.warnings);
     typed
 }
 
-/// What the file sets. `Err` says why it cannot be read.
+/// Parses the content of a configuration file. Returns `Err` unless it is a YAML mapping or empty.
 pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
     let document = yaml::parse(bytes.as_ref())?;
     let mut typed = Typed::default();
@@ -113,7 +114,7 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
             continue;
         };
         match &**value {
-            Node::Map(inner) => set_below(&mut typed, map, "", inner, &mut unknown),
+            Node::Map(inner) => set_nested(&mut typed, map, "", inner, &mut unknown),
             Node::Null => {}
             _ => typed.problems.push(format!("{key} must be a mapping of nested settings")),
         }
@@ -129,8 +130,8 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
         }
         typed.warnings.push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
     }
-    // With flags, who says where to listen must say what is advertised; in a file the default
-    // stands.
+    // On the command line, `--listen-client-urls` requires `--advertise-client-urls`. In a file,
+    // the default advertised URL applies instead.
     if typed.given("listen-client-urls").is_some() && typed.given("advertise-client-urls").is_none()
     {
         typed.set("advertise-client-urls", typed.value("advertise-client-urls").to_string());
@@ -138,9 +139,9 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
     Ok(typed)
 }
 
-/// Sets the flags of a map. `within` is how deep in it `settings` are: empty, or names with a dot
-/// after each.
-fn set_below(
+/// Sets the flags of a nested map. `within` is the path of `settings` inside that map: empty, or
+/// keys that are each followed by a dot.
+fn set_nested(
     typed: &mut Typed,
     map: &(&str, &[(&str, &str)]),
     within: &str,
@@ -152,7 +153,7 @@ fn set_below(
         let deeper = format!("{key}.");
         match &**value {
             Node::Map(settings) if map.1.iter().any(|(name, _)| name.starts_with(&deeper)) => {
-                set_below(typed, map, &deeper, settings, unknown);
+                set_nested(typed, map, &deeper, settings, unknown);
             }
             value => {
                 let flag = map.1.iter().find(|(name, _)| *name == key).map_or("", |(_, flag)| flag);
@@ -162,15 +163,16 @@ fn set_below(
     }
 }
 
-/// Sets a flag to what stands at `path`. Null leaves the default, and so do most empty strings.
+/// Sets `flag` to `value`, which was found at the key `path`. Null keeps the default, and so does
+/// an empty string for most flags.
 fn set(typed: &mut Typed, flag: &str, path: &str, value: &Node, unknown: &mut Vec<String>) {
-    // One key of etcd's is spelled unlike its flag.
+    // etcd spells this one key differently from its flag.
     let name = match flag {
         "experimental-snapshot-catch-up-entries" => "snapshot-catchup-entries",
         flag => flag,
     };
     let Some(flag) = find(name) else {
-        if *value != Node::Null && !FORGOTTEN.contains(&name) {
+        if *value != Node::Null && !OBSOLETE.contains(&name) {
             unknown.push(path.chars().take(UNKNOWN_CHARS_MAX).collect());
         }
         return;
@@ -198,7 +200,7 @@ fn set(typed: &mut Typed, flag: &str, path: &str, value: &Node, unknown: &mut Ve
             let unit = if flag.value.is_duration() { "ns" } else { "" };
             Some(yaml_integer(text).map_or_else(|| text.clone(), |it| format!("{it}{unit}")))
         }
-        // etcd refuses a number in quotes, so it has no octal meaning to follow.
+        // etcd rejects a quoted number, so there is no octal rule to match. Parse it as decimal.
         Node::Text(text) if flag.value.is_integer() => {
             Some(text.parse::<i128>().map_or_else(|_| text.clone(), |it| it.to_string()))
         }
@@ -209,13 +211,14 @@ fn set(typed: &mut Typed, flag: &str, path: &str, value: &Node, unknown: &mut Ve
             typed.problems.push(format!("{path} must be a string, a number or a list of them"));
         }
         ("self-signed-cert-validity", Some("0")) => {}
-        // The cluster's and the members' ids are derived from the token, even an empty one.
+        // An empty token is kept, because the cluster ID and member IDs are derived from it.
         (name, Some("")) if name != "initial-cluster-token" => {}
         (name, Some(text)) => drop(typed.set(name, text.to_string())),
     }
 }
 
-/// A scalar where a string is expected. etcd refuses numbers and booleans there.
+/// Converts a scalar to a string. Numbers and booleans are accepted too, although etcd rejects them
+/// where it expects a string.
 fn string(value: &Node) -> Option<String> {
     match value {
         Node::Text(text) => Some(text.clone()),
@@ -291,7 +294,7 @@ discovery-config:
     }
 
     #[test]
-    fn json_is_understood_and_nothing_is_too_little_to_ask() {
+    fn json_and_empty_files_are_accepted() {
         let typed = parse(r#"{"name": "a", "max-learners": 2}"#).expect("JSON");
         assert_eq!((typed.given("name"), typed.given("max-learners")), (Some("a"), Some("2")));
         assert_eq!(parse("").expect("empty"), Typed::default());
@@ -322,7 +325,7 @@ discovery-config:
     }
 
     #[test]
-    fn what_is_wrong_is_told() {
+    fn errors_and_unknown_keys_are_reported() {
         assert!(parse("name: [").is_err());
         assert!(parse("- a").expect_err("a list").contains("must be a YAML mapping"));
         let typed = parse("nmae: a\nsocket-options: {x: 1}\nname: {b: 1}").expect("YAML");

@@ -1,9 +1,10 @@
-//! What was typed: etcd's flags and `ETCD_*` variables, before anybody asks what they mean.
+//! Parses the server's command line and `ETCD_*` environment variables into raw, unvalidated
+//! values.
 //!
-//! `table` names every flag; help, environment and parsing come from it. The rules are those of
-//! Go's flags: one dash is as good as two, `--flag value` and `--flag=value` are the same, a
-//! switch needs no value, and the last one counts. A flag may instead be set as `ETCD_FLAG_NAME`;
-//! setting both is refused. Whatever is wrong is collected, so that all of it can be said at once.
+//! The flag table (`GROUPS`) drives parsing, the environment variables and the help. The syntax is
+//! that of Go's `flag` package: one dash or two, `--flag value` or `--flag=value`, no value needed
+//! for a boolean flag, and the last occurrence wins. A flag can also be set as `ETCD_FLAG_NAME`,
+//! but setting both is an error. Errors are collected, so that they can all be reported at once.
 
 mod version;
 
@@ -11,46 +12,46 @@ pub use version::version;
 
 use super::Exit;
 use super::duration::nanos;
-use super::table::{FORGOTTEN, Flag, GROUPS, Part, V2, Value, flags};
+use super::table::{OBSOLETE, Flag, GROUPS, Support, V2, Value, flags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
-/// Below this likeness (0 to 1) a known name is no guess at what a typo meant.
-const LIKENESS_MIN: f64 = 0.8;
+/// Minimum Jaro-Winkler similarity (0 to 1) for suggesting a known flag in place of a typo.
+const SIMILARITY_MIN: f64 = 0.8;
 
-/// The flags that were set, by flag or by variable.
+/// The raw values of the flags that were set on the command line, in the environment or in a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Typed {
     values: BTreeMap<&'static str, String>,
-    /// Paths that are not valid UTF-8; `values` has an approximation.
+    /// Paths that are not valid UTF-8. `values` holds their lossy conversions.
     raw_paths: BTreeMap<&'static str, PathBuf>,
     /// Lists from a file, whose elements may contain commas.
     lists: BTreeMap<&'static str, Vec<String>>,
-    /// What the operator should hear once the log is up.
+    /// Warnings to log once logging is set up.
     pub warnings: Vec<String>,
-    /// Why it cannot be used, a sentence each.
+    /// Errors that prevent startup, one sentence each.
     pub problems: Vec<String>,
 }
 
 impl Typed {
-    /// What was typed for a flag of the table, if anything was.
+    /// Returns the flag's value if it was set explicitly.
     pub fn given(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str)
     }
-    /// What was typed, or the default.
+    /// Returns the flag's value, or its default if it was not set.
     pub fn value(&self, name: &str) -> &str {
-        let default = || flags().find(|f| f.name == name).expect("a flag of the table").default;
+        let default = || flags().find(|f| f.name == name).expect("a known flag").default;
         self.given(name).unwrap_or_else(default)
     }
 
-    /// The value as a path; `None` if it is empty.
+    /// Returns the flag's value as a path, or `None` if the value is empty.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         let text = Some(self.value(name)).filter(|text| !text.is_empty());
         self.raw_paths.get(name).cloned().or(text.map(PathBuf::from))
     }
-    /// The value's elements, without empty ones.
+    /// Returns the non-empty elements of a list flag.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
         let split = || self.value(name).split(',').map(|part| part.trim().to_string()).collect();
         let mut parts = self.lists.get(name).cloned().unwrap_or_else(split);
@@ -63,12 +64,13 @@ impl Typed {
         self.lists.insert(name, parts);
     }
 
-    /// Sets a flag from an argument or a variable. Only a path need not be valid UTF-8.
+    /// Sets a flag from an argument or an environment variable. The value must be valid UTF-8
+    /// unless it is a path.
     fn set_raw(&mut self, name: &str, value: OsString) {
         let Some(flag) = find(name) else { return };
         let mut text = value.to_string_lossy().into_owned();
         match (flag.name, self.given(flag.name)) {
-            // Each occurrence adds to the earlier ones.
+            // `--feature-gates` accumulates when it is repeated.
             ("feature-gates", Some(earlier)) => text = format!("{earlier},{text}"),
             // An empty list of URLs changes nothing.
             ("advertise-client-urls" | "initial-advertise-peer-urls", _) if text.is_empty() => {
@@ -84,7 +86,7 @@ impl Typed {
         }
     }
 
-    /// Sets a flag by any of its names; false if nobody knows the name.
+    /// Sets a flag by any of its names. Returns false if the name is unknown.
     pub fn set(&mut self, name: &str, value: String) -> bool {
         match find(name) {
             Some(flag) => {
@@ -93,44 +95,45 @@ impl Typed {
                 self.lists.remove(flag.name);
                 true
             }
-            None => FORGOTTEN.contains(&name),
+            None => OBSOLETE.contains(&name),
         }
     }
 
-    /// Refuses what cannot be done without, and names in one warning all that nothing acts on.
-    pub(super) fn judge(&mut self) {
-        let mut idle = Vec::new();
+    /// Records an error for each unsupported flag in use, and one warning that lists the flags that
+    /// have no effect.
+    pub(super) fn check_support(&mut self) {
+        let mut ignored = Vec::new();
         for flag in flags() {
             let Some(value) = self.values.get(flag.name) else { continue };
             if V2.iter().any(|old| old.name == flag.name) {
                 let name = flag.name;
-                idle.push(format!(
+                ignored.push(format!(
                     "--{name} is deprecated in 3.5 and will be decommissioned in 3.6."
                 ));
-                if flag.part == Part::Idle {
+                if flag.support == Support::Ignored {
                     continue;
                 }
             }
-            if !asks(flag, value) {
+            if !differs_from_default(flag, value) {
                 continue;
             }
-            match flag.part {
-                Part::Acts => {}
-                Part::Idle => idle.push(format!("--{}", flag.name)),
-                Part::Refused(remedy) => {
+            match flag.support {
+                Support::Implemented => {}
+                Support::Ignored => ignored.push(format!("--{}", flag.name)),
+                Support::Rejected(remedy) => {
                     self.problems
                         .push(format!("--{}={value} is not supported: {remedy}", flag.name));
                 }
             }
         }
-        if !idle.is_empty() {
-            self.warnings.push(format!("flags without effect in quorate: {}", idle.join("; ")));
+        if !ignored.is_empty() {
+            self.warnings.push(format!("flags without effect in quorate: {}", ignored.join("; ")));
         }
     }
 }
 
-/// Whether a value asks for anything but what is so anyway.
-fn asks(flag: &Flag, value: &str) -> bool {
+/// Returns whether `value` differs from the flag's default.
+fn differs_from_default(flag: &Flag, value: &str) -> bool {
     let same = match flag.value {
         Value::Switch => truth(value) == truth(flag.default),
         Value::Named("DURATION") => nanos(value).is_some() && nanos(value) == nanos(flag.default),
@@ -139,7 +142,7 @@ fn asks(flag: &Flag, value: &str) -> bool {
     !same
 }
 
-/// A switch's value in the spellings that Go takes.
+/// Parses a boolean in any of the spellings that Go accepts.
 pub fn truth(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -148,7 +151,7 @@ pub fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// A flag by its name, or by the one it had while it was an experiment.
+/// Finds a flag by its name or by its former `experimental-` name.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
     flags().find(|flag| flag.name == name).or_else(|| {
         let name = name.strip_prefix("experimental-")?;
@@ -156,7 +159,7 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     })
 }
 
-/// Every name that a flag is known by.
+/// Returns the names of all flags, including their `experimental-` aliases.
 fn names() -> impl Iterator<Item = String> {
     flags().flat_map(|flag| {
         let older = flag.was_experimental.then(|| format!("experimental-{}", flag.name));
@@ -164,20 +167,20 @@ fn names() -> impl Iterator<Item = String> {
     })
 }
 
-/// The known name that is most like this one, if any is.
+/// Returns the flag name that is most similar to `typo`, if any is similar enough.
 pub fn nearest(typo: &str) -> Option<String> {
-    let likeness = |name: String| (strsim::jaro_winkler(typo, &name), name);
-    let best = names().map(likeness).max_by(|a, b| a.0.total_cmp(&b.0))?;
-    (best.0 >= LIKENESS_MIN).then_some(best.1)
+    let similarity = |name: String| (strsim::jaro_winkler(typo, &name), name);
+    let best = names().map(similarity).max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (best.0 >= SIMILARITY_MIN).then_some(best.1)
 }
 
 fn env_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Reads arguments (without the program's name) and environment. `Err` is what `--version`,
-/// `--help` and the commands that are not here print. Where a `--config-file` is named, nothing else
-/// counts.
+/// Parses the arguments (without the program name) and the environment. Returns `Err` with the text
+/// to print for `--version`, `--help` and etcd's unimplemented subcommands. If `--config-file` is
+/// set, all other flags and variables are ignored.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -194,8 +197,8 @@ pub fn parse(
             ),
         ));
     }
-    // The flags as they were spelled.
-    let mut spelled = BTreeSet::new();
+    // The flag names exactly as given on the command line, with any `experimental-` prefix.
+    let mut given_names = BTreeSet::new();
     while let Some(raw) = args.next() {
         let arg = raw.to_string_lossy();
         // `--` ends the flags, and the server takes no other arguments.
@@ -204,8 +207,8 @@ pub fn parse(
             break;
         }
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
-            let is_asked = super::ctl::command().find_subcommand(&*arg).is_some();
-            let hint = if is_asked {
+            let is_ctl_command = super::ctl::command().find_subcommand(&*arg).is_some();
+            let hint = if is_ctl_command {
                 format!(": did you mean 'quorate ctl {arg}'?")
             } else {
                 String::new()
@@ -226,13 +229,13 @@ pub fn parse(
         }
         let is_switch = match find(name) {
             Some(flag) => flag.value == Value::Switch,
-            None if FORGOTTEN.contains(&name) => true,
+            None if OBSOLETE.contains(&name) => true,
             None => {
                 typed.problems.push(match nearest(name) {
                     Some(near) => format!("unknown flag --{name}: did you mean --{near}?"),
                     None => format!("unknown flag --{name}: 'quorate --help' lists all flags"),
                 });
-                // What follows was meant as its value.
+                // Skip the unknown flag's value, so that it does not cause a second error.
                 if value.is_none() {
                     args.next_if(|next| !next.to_string_lossy().starts_with('-'));
                 }
@@ -253,7 +256,7 @@ pub fn parse(
                 }
             },
         };
-        spelled.insert(name.to_string());
+        given_names.insert(name.to_string());
         typed.set_raw(name, value);
     }
     let env: Vec<(OsString, OsString)> = env.into_iter().collect();
@@ -264,22 +267,22 @@ pub fn parse(
     }
     if typed.path("config-file").is_some() {
         let names = typed.values.keys().filter(|name| **name != "config-file");
-        let beside: Vec<String> = names.map(|name| format!("--{name}")).collect();
-        if !beside.is_empty() {
+        let ignored: Vec<String> = names.map(|name| format!("--{name}")).collect();
+        if !ignored.is_empty() {
             typed.warnings.push(format!(
                 "--config-file is set, so these flags are ignored: {}",
-                beside.join(", ")
+                ignored.join(", ")
             ));
         }
         typed.values.retain(|name, _| *name == "config-file");
         return Ok(typed);
     }
-    add_env(&mut typed, &spelled, env);
-    typed.judge();
+    add_env(&mut typed, &given_names, env);
+    typed.check_support();
     Ok(typed)
 }
 
-fn add_env(typed: &mut Typed, spelled: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
+fn add_env(typed: &mut Typed, given_names: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
     let names: BTreeMap<String, String> = names().map(|name| (env_name(&name), name)).collect();
     let by_flag: BTreeSet<&'static str> = typed.values.keys().copied().collect();
     let mut set: Vec<(String, OsString)> = env
@@ -287,7 +290,7 @@ fn add_env(typed: &mut Typed, spelled: &BTreeSet<String>, env: Vec<(OsString, Os
         .filter_map(|(k, v)| Some((k.into_string().ok()?, v)))
         .filter(|(k, _)| k.starts_with("ETCD_"))
         .collect();
-    // A name of today comes after the one that it had as an experiment, and so it counts.
+    // Apply the `ETCD_EXPERIMENTAL_*` variables first, so that the current names override them.
     set.sort_by_key(|(k, _)| (!k.starts_with("ETCD_EXPERIMENTAL_"), k.clone()));
     let mut unknown = Vec::new();
     for (variable, value) in set {
@@ -295,17 +298,18 @@ fn add_env(typed: &mut Typed, spelled: &BTreeSet<String>, env: Vec<(OsString, Os
             unknown.push(variable);
             continue;
         };
-        if spelled.contains(name) {
+        if given_names.contains(name) {
             typed.problems.push(format!(
                 "conflicting environment variable \"{variable}\" is shadowed by corresponding \
                  command-line flag (either unset environment variable or disable flag)"
             ));
             continue;
         }
-        // An empty variable is an unset one, as in etcd.
+        // An empty variable counts as unset, as in etcd.
         match find(name).filter(|flag| by_flag.contains(flag.name)) {
             _ if value.is_empty() => {}
-            // One has the experimental name, which is another flag to etcd.
+            // Either the flag or the variable uses the `experimental-` name. etcd treats the two
+            // names as different flags, so this is not a conflict.
             Some(flag) => {
                 typed.warnings.push(format!("{variable} is ignored: --{} is set", flag.name))
             }
@@ -346,7 +350,7 @@ pub fn help() -> String {
             if !flag.default.is_empty() {
                 out += &format!(" (default: {})", flag.default);
             }
-            if let Some(note) = flag.part.note() {
+            if let Some(note) = flag.support.note() {
                 out += &format!(" [{note}]");
             }
             out += &format!("\n{}\n", wrapped(flag.help));
@@ -381,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn all_spellings_are_one() {
+    fn all_flag_syntaxes_are_equivalent() {
         for args in [
             &["--name=a", "--quota-backend-bytes", "-1"][..],
             &["-name", "a", "-quota-backend-bytes=-1"],
@@ -411,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_a_file_nothing_counts() {
+    fn a_config_file_overrides_flags_and_variables() {
         let args = ["--config-file=a", "--name=b"];
         let typed = run(&args, &[("ETCD_NAME", "c"), ("ETCD_NOPE", "d")]).expect("valid");
         assert_eq!((typed.given("config-file"), typed.given("name")), (Some("a"), None));
@@ -443,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_wrong_is_said_at_once() {
+    fn all_errors_are_reported_at_once() {
         let wrong = [
             "--nmae=a",
             "serve",
@@ -486,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_is_one_warning_and_defaults_are_none() {
+    fn ignored_flags_cause_one_warning_unless_at_their_default() {
         let typed = run(&["--max-wals", "9", "--enable-pprof", "--vv"], &[]).expect("valid");
         assert_eq!(typed.warnings, ["flags without effect in quorate: --enable-pprof; --max-wals"]);
         let defaults = [
@@ -497,17 +501,17 @@ mod tests {
             "--logger=zap",
         ];
         assert_eq!(run(&defaults, &[]).expect("valid").warnings, [""; 0]);
-        // As etcd 3.5 says of what belongs to v2, whatever is asked for.
+        // Like etcd 3.5, warn about v2 flags whatever their value.
         let typed = run(&["--enable-v2=false", "--proxy=off"], &[]).expect("valid");
         assert_eq!((typed.warnings.len(), typed.problems.len()), (1, 0));
         for flag in ["--enable-v2", "--proxy"] {
-            let told = format!("{flag} is deprecated in 3.5 and will be decommissioned in 3.6.");
-            assert!(typed.warnings[0].contains(&told), "{:?}", typed.warnings);
+            let expected = format!("{flag} is deprecated in 3.5 and will be decommissioned in 3.6.");
+            assert!(typed.warnings[0].contains(&expected), "{:?}", typed.warnings);
         }
     }
 
     #[test]
-    fn commands_that_are_not_here_are_named() {
+    fn unimplemented_subcommands_are_reported() {
         for command in ["gateway", "grpc-proxy"] {
             let exit = run(&[command, "start", "--endpoints=x"], &[]).expect_err("not here");
             assert_eq!(exit.code, 1);
@@ -553,8 +557,8 @@ mod tests {
         }
     }
 
-    /// The flags of etcd 3.5.30, and what 3.6 and 3.7 have besides.
-    const ETCDS: &str = "
+    /// The flags of etcd 3.5.30, and those added in 3.6 and 3.7.
+    const ETCD_FLAGS: &str = "
         advertise-client-urls auth-token auth-token-ttl auto-compaction-mode
         auto-compaction-retention auto-tls backend-batch-interval backend-batch-limit
         backend-bbolt-freelist-type bcrypt-cost bootstrap-defrag-threshold-megabytes
@@ -608,8 +612,8 @@ mod tests {
 
     #[test]
     fn every_flag_of_etcd_is_known() {
-        for name in ETCDS.split_whitespace() {
-            assert!(find(name).is_some() || FORGOTTEN.contains(&name), "{name}");
+        for name in ETCD_FLAGS.split_whitespace() {
+            assert!(find(name).is_some() || OBSOLETE.contains(&name), "{name}");
         }
     }
 }

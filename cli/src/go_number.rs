@@ -1,4 +1,4 @@
-//! Integers as Go's flags and etcd's YAML spell them.
+//! Parses integers in the syntax of Go's flags and of etcd's YAML configuration.
 
 /// Reads an integer with an optional sign, a base prefix (`0x`, `0o`, `0b`, or `0` for octal) and
 /// underscores between digits. Digits that are not octal after a leading zero (`09`) are decimal.
@@ -29,12 +29,13 @@ pub fn yaml_integer(text: &str) -> Option<i128> {
     let text = text.replace('_', "");
     integer(&text).or_else(|| {
         let value: f64 = text.parse().ok()?;
-        // The shortest decimal form, which is what etcd converts: 1e18 is exact.
+        // Go through the shortest decimal form, as etcd does, so that 1e18 is exact.
         value.to_string().parse().ok()
     })
 }
 
-/// A warning if a leading zero makes `text` another number than it is in decimal.
+/// Returns a warning if a leading zero makes `text` an octal number with a different value than in
+/// decimal.
 pub fn octal_warning(name: &str, text: &str) -> Option<String> {
     let (value, decimal) = (integer(text)?, text.parse::<i128>().ok()?);
     (value != decimal)

@@ -1,10 +1,10 @@
-//! Text in Go's quotes, as etcd's tools write and read it.
+//! Quotes and unquotes strings in Go's syntax, as etcd's tools do.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStringExt as _;
 
-/// In double quotes, what cannot be printed escaped.
+/// Puts `bytes` in double quotes and escapes unprintable characters, like Go's `strconv.Quote`.
 pub fn quote(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -17,25 +17,25 @@ pub fn quote(bytes: &[u8]) -> String {
                 '\x0c' => out.push_str("\\f"),
                 '\n' | '\r' | '\t' => out.extend(c.escape_default()),
                 ' '..='~' => out.push(c),
-                '\0'..='\x7f' => write!(out, "\\x{:02x}", c as u32).expect("memory takes it"),
-                // What Rust prints as it is, Go does too.
+                '\0'..='\x7f' => write!(out, "\\x{:02x}", c as u32).expect("writing to memory cannot fail"),
+                // Go also prints the characters that Rust leaves unescaped.
                 _ if c.escape_debug().len() == 1 && !c.is_whitespace() => out.push(c),
                 _ if c as u32 > 0xffff => {
-                    write!(out, "\\U{:08x}", c as u32).expect("memory takes it");
+                    write!(out, "\\U{:08x}", c as u32).expect("writing to memory cannot fail");
                 }
-                _ => write!(out, "\\u{:04x}", c as u32).expect("memory takes it"),
+                _ => write!(out, "\\u{:04x}", c as u32).expect("writing to memory cannot fail"),
             }
         }
         chunk
             .invalid()
             .iter()
-            .for_each(|byte| write!(out, "\\x{byte:02x}").expect("memory takes it"));
+            .for_each(|byte| write!(out, "\\x{byte:02x}").expect("writing to memory cannot fail"));
     }
     out + "\""
 }
 
-/// Escapes the characters that a terminal would act on, except those in `keep`: control characters,
-/// and the marks that reorder text.
+/// Escapes the characters that a terminal would interpret, except those in `keep`: control
+/// characters and Unicode bidirectional controls.
 pub fn escape_controls(text: &str, keep: &[char]) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -49,7 +49,7 @@ pub fn escape_controls(text: &str, keep: &[char]) -> String {
     out
 }
 
-/// What stands in quotes at the beginning of the text, and what follows.
+/// Parses the quoted string at the start of `text`. Returns its bytes and the remaining text.
 pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         return raw.split_once('`').map(|(inside, rest)| (inside.into(), rest));
@@ -97,8 +97,8 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// The words of a line, in double quotes, single ones or none. As in etcdctl, a quote that is never
-/// closed is skipped. `None` if double quotes contain an invalid escape.
+/// Splits a line into words, which may be in double or single quotes. As in etcdctl, an unclosed
+/// quote character is skipped. Returns `None` if a double-quoted word has an invalid escape.
 pub fn words(line: &str) -> Option<Vec<OsString>> {
     let is_space = |c: char| c.is_ascii_whitespace();
     let mut words = Vec::new();

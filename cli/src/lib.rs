@@ -1,16 +1,17 @@
-//! What an operator types and reads: the server's flags and log, and the two tools.
+//! The command-line programs: the server and its two tools.
 //!
-//! `table` names the flags, `flags` is what was typed, `file` what a file says instead, `config` what it means once checked,
-//! `logging` how the server speaks. `ctl` and `utl` are the commands of `quoratectl` and `quorateutl`. Nothing here knows
-//! how a member works: the server's `main` takes a `Config` and builds one.
+//! `server_config` turns the server's arguments, environment and configuration file into a
+//! validated `Config`. `logging` sets up the log output, and `serve` runs a member with that
+//! configuration. `ctl` and `utl` implement `quoratectl` and `quorateutl`. The member's own logic
+//! is in the `quorate` crate.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the command line is the outermost shell: it runs in a real process only"
+    reason = "the command-line layer runs only in a real process, with real I/O"
 )]
 
-// First, because its macros replace standard ones in the modules below.
+// Declared first, because its macros replace `eprint!` and `eprintln!` in the modules below.
 #[macro_use]
 mod terminal;
 
@@ -48,7 +49,7 @@ use quorate::types::version::{API_VERSION, ETCD_VERSION, QUORATE_VERSION};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// What a process of the one binary is.
+/// The programs that the single binary can run as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tool {
     Server,
@@ -57,7 +58,8 @@ pub enum Tool {
 }
 
 impl Tool {
-    /// By the name it was started with, or by its first argument, which is then left out.
+    /// Selects the program by the executable's name, or else by the first argument (`ctl` or
+    /// `utl`), which is then removed from the returned arguments.
     pub fn of(args: Vec<OsString>) -> (Tool, Vec<OsString>) {
         let name = args.first().and_then(|path| Path::new(path).file_name()?.to_str());
         match (name, args.get(1).and_then(|word| word.to_str())) {
@@ -70,7 +72,8 @@ impl Tool {
     }
 }
 
-/// What a tool says of its version: scripts that call it by etcd's name look for etcd's.
+/// Returns the output of a tool's `version` command. A tool that is invoked as `etcdctl` or
+/// `etcdutl` reports etcd's version, which scripts expect.
 fn tool_version(args: &[OsString], ours: &str) -> String {
     let called = args.first().and_then(|path| Path::new(path).file_name()?.to_str());
     let (name, version) = match called {
@@ -80,10 +83,11 @@ fn tool_version(args: &[OsString], ours: &str) -> String {
     format!("{name} version: {version}\nAPI version: {API_VERSION}")
 }
 
-/// A server's exit code when nobody should start it again before a person has looked.
+/// The server's exit code for a failure that needs an operator. A supervisor should not restart the
+/// server after it.
 pub const FINAL: u8 = 78;
 
-/// Why the process ends before it served: what it prints, and its exit code.
+/// The result of a process: its exit code, and the text for standard output and standard error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
     pub code: u8,
@@ -99,26 +103,26 @@ impl Exit {
         Exit { code, out: String::new(), err: text.into() }
     }
 
-    /// Prints what there is to print and gives the process its code.
+    /// Prints the output and returns the exit code.
     pub fn finish(self) -> std::process::ExitCode {
         use std::io::Write as _;
-        // A closed pipe is the reader's choice; the code still tells how it went.
+        // Ignore a closed pipe: the exit code still reports the result.
         let _ = std::io::stdout().write_all(terminal::for_output(self.out).as_bytes());
         terminal::write_error(&self.err);
         std::process::ExitCode::from(self.code)
     }
 }
 
-/// The file of the same name with one more ending, for what is not complete or only needed for a while.
-fn beside(path: &Path, ending: &str) -> PathBuf {
+/// Appends an extension to `path`, to name a partial or temporary file in the same directory.
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
-    name.push(ending);
+    name.push(suffix);
     PathBuf::from(name)
 }
 
-/// The server's configuration from its arguments (without the program's name) and environment,
-/// and what should be logged as a warning once there is a log.
+/// Builds the server's configuration from its arguments (without the program name) and environment.
+/// Also returns the warnings to log once logging is set up.
 pub fn server_config(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -129,7 +133,8 @@ pub fn server_config(
     }
     let mut warnings = typed.warnings.clone();
     let checked = config::Config::new(&typed, &mut warnings);
-    // The shell's word for a wrong call, and etcd's for settings that do not go together.
+    // Exit with 2 for a usage error, by shell convention, and with 1 for an invalid configuration,
+    // as etcd does.
     let code = if typed.problems.is_empty() { 1 } else { 2 };
     let escaped = |text: &String| go_text::escape_controls(text, &[]);
     let warnings = warnings.iter().map(escaped).collect();
@@ -148,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_what_it_is_called() {
+    fn the_program_name_or_first_argument_selects_the_tool() {
         for (args, tool, left) in [
             (&["/usr/bin/etcd", "--name=a"][..], Tool::Server, 2),
             (&["quorate"], Tool::Server, 1),

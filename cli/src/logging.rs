@@ -1,7 +1,8 @@
-//! The server's log, laid out as etcd's: one line for each event, on standard error or elsewhere.
+//! The server's log output, in etcd's format: one line per event, on standard error by default.
 //!
-//! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"node/shell.rs:12","msg":"..."}`
-//! and then the event's fields in the order they were written. Spans are not shown.
+//! A line looks like
+//! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"node/core.rs:12","msg":"..."}`,
+//! with the event's fields following `msg` in their original order. Spans are not shown.
 
 use super::rotate::{RotatingFile, Rotation, append_to};
 use std::fmt::{Debug, Write as _};
@@ -16,24 +17,24 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
-/// Where journald takes messages.
+/// Path of journald's socket.
 const JOURNAL: &str = "/run/systemd/journal/socket";
 
-/// What the `--log-*` flags ask for.
+/// The settings of the `--log-*` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
     pub level: LevelFilter,
     pub format: Format,
-    /// Each once.
+    /// The log destinations, without duplicates.
     pub outputs: Vec<Output>,
-    /// Of the files among them.
+    /// Rotation settings for the file in `outputs`.
     pub rotation: Option<Rotation>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Json,
-    /// The same in columns, for people.
+    /// Tab-separated columns, for people to read.
     Console,
 }
 
@@ -45,7 +46,8 @@ pub enum Output {
     File(PathBuf),
 }
 
-/// etcd's level names. What is above error never happens here, so those show errors.
+/// Parses one of etcd's level names. Quorate logs nothing above `error`, so the higher levels map
+/// to `error`.
 pub fn level(name: &str) -> Option<LevelFilter> {
     Some(match name.to_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,
@@ -56,8 +58,8 @@ pub fn level(name: &str) -> Option<LevelFilter> {
     })
 }
 
-/// Sends everything at the level and above to the outputs, for the whole process. A second call
-/// changes nothing. The error names the output that cannot be written.
+/// Installs the process-wide logger; a second call has no effect. The error names the output that
+/// cannot be opened.
 pub fn install(options: &LogOptions) -> Result<(), String> {
     let open = |output| Sink::open(output, options.rotation);
     let sinks: Vec<Sink> = options.outputs.iter().map(open).collect::<Result<_, _>>()?;
@@ -75,7 +77,8 @@ pub fn install(options: &LogOptions) -> Result<(), String> {
     Ok(())
 }
 
-/// An output that takes lines. One write for each, so that lines of different threads stay whole.
+/// An open log destination. Each line is one write, so that lines from different threads do not
+/// interleave.
 enum Sink {
     Stderr,
     Stdout,
@@ -96,13 +99,13 @@ impl Sink {
                 )
             })?),
             Output::File(path) => {
-                let wrong = |error| format!("--log-outputs={}: {error}", path.display());
+                let invalid = |error| format!("--log-outputs={}: {error}", path.display());
                 match rotation {
                     Some(rotation) => {
-                        let file = RotatingFile::open(path, rotation).map_err(wrong)?;
+                        let file = RotatingFile::open(path, rotation).map_err(invalid)?;
                         Sink::Rotating(Mutex::new(file))
                     }
-                    None => Sink::File(append_to(path).map_err(wrong)?),
+                    None => Sink::File(append_to(path).map_err(invalid)?),
                 }
             }
         })
@@ -118,8 +121,8 @@ impl Sink {
                 file.lock().unwrap_or_else(std::sync::PoisonError::into_inner).write(line)
             }
         };
-        // What cannot be written elsewhere is said here; if not here either, there is nobody to
-        // tell.
+        // Fall back to standard error if the write failed. If that fails too, there is nowhere to
+        // report it.
         if written.is_err() || matches!(self, Sink::Stderr) {
             let _ = io::stderr().write_all(line);
         }
@@ -132,7 +135,8 @@ fn journal(path: &Path) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// journald's own form: `FIELD=value` lines. The log's lines have no line end within.
+/// Formats a log line in journald's native protocol of `FIELD=value` lines. This is safe because a
+/// log line contains no newline except the final one.
 fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
     let priority = match level {
         Level::ERROR => 3,
@@ -146,11 +150,12 @@ fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
     entry
 }
 
-/// A layer that formats events as lines. Clock and output are parts, so that a test can hold them.
+/// A `tracing` layer that formats events as lines. The clock and the writer are parameters, so that
+/// tests can replace them.
 pub struct Lines<C, W> {
     level: LevelFilter,
     format: Format,
-    /// Microseconds since 1970.
+    /// Returns the wall-clock time in microseconds since the Unix epoch.
     wall: C,
     write: W,
 }
@@ -161,8 +166,8 @@ where
     C: Fn() -> u64 + 'static,
     W: Fn(Level, &[u8]) + 'static,
 {
-    /// What libraries warn of is their clients' doing, as often as those like: only what is told here
-    /// tells a person something. For who debugs it is there.
+    /// Shows only errors from third-party libraries, unless the level is `debug`. Clients can
+    /// trigger those libraries' warnings at will, and the warnings do not help an operator.
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let is_ours = metadata.target().starts_with("quorate") || self.level >= LevelFilter::DEBUG;
         *metadata.level() <= if is_ours { self.level } else { LevelFilter::ERROR }
@@ -179,7 +184,8 @@ where
             Level::DEBUG | Level::TRACE => "debug",
         };
         let file = metadata.file().unwrap_or("?");
-        // Whatever the build's directory was: callers are named from the source root.
+        // Make the caller's path relative to `src/`, so that it does not depend on the build
+        // directory.
         let file = file.rsplit_once("src/").map_or(file, |(_, inside)| inside);
         let mut fields = Fields::default();
         event.record(&mut fields);
@@ -193,7 +199,7 @@ where
                 line + &fields.rest + "}\n"
             }
             Format::Console => {
-                // The fields begin with a comma.
+                // Skip the leading comma of the field list.
                 let rest =
                     fields.rest.get(1..).map_or(String::new(), |rest| format!("\t{{{rest}}}"));
                 let message = fields.message.replace('\n', "\\n");
@@ -219,7 +225,7 @@ impl Fields {
     }
     fn plain(&mut self, field: &Field, value: impl std::fmt::Display) {
         self.name(field);
-        write!(self.rest, "{value}").expect("a String takes all");
+        write!(self.rest, "{value}").expect("writing to a String cannot fail");
     }
 }
 
@@ -233,7 +239,7 @@ impl Visit for Fields {
         }
     }
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        // Both the message and fields written with `%` come this way.
+        // `tracing` passes both the message and `%` fields to this method.
         self.record_str(field, &format!("{value:?}"));
     }
     fn record_bool(&mut self, field: &Field, value: bool) {
@@ -249,7 +255,7 @@ impl Visit for Fields {
         if value.is_finite() {
             self.plain(field, value);
         } else {
-            // JSON has no such numbers.
+            // JSON cannot represent NaN or infinity.
             self.record_str(field, &value.to_string());
         }
     }
@@ -262,10 +268,10 @@ fn put_string(out: &mut String, text: &str) {
     out.push_str(&serde_json::Value::from(text).to_string());
 }
 
-/// RFC 3339 in UTC with microseconds.
+/// Formats microseconds since the Unix epoch as an RFC 3339 time in UTC.
 pub(super) fn timestamp(micros: u64) -> String {
     let seconds = micros / 1_000_000;
-    let (year, month, day) = civil(seconds / 86_400);
+    let (year, month, day) = civil_date(seconds / 86_400);
     let of_day = seconds % 86_400;
     format!(
         "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:06}Z",
@@ -276,10 +282,10 @@ pub(super) fn timestamp(micros: u64) -> String {
     )
 }
 
-/// Year, month and day of a number of days since 1970-01-01. Counts in years that begin in March,
-/// so that the leap day comes last, and in eras of 400 years (146,097 days), which all are alike.
-fn civil(days: u64) -> (u64, u64, u64) {
-    // 719,468 days lie between 0000-03-01 and 1970-01-01.
+/// Converts days since 1970-01-01 to year, month and day. The algorithm uses years that begin in
+/// March, so that the leap day comes last, and identical eras of 400 years (146,097 days).
+fn civil_date(days: u64) -> (u64, u64, u64) {
+    // There are 719,468 days between 0000-03-01 and 1970-01-01.
     let days = days + 719_468;
     let era = days / 146_097;
     let of_era = days % 146_097;

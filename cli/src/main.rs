@@ -1,4 +1,5 @@
-//! The server and its tools: which of them a process is, its name says (a link is enough), or its first word.
+//! The `quorate` binary. It runs the server, `ctl` or `utl`, depending on the name under which it
+//! is invoked (a link is enough) or on its first argument.
 
 use quorate_cli::{self as cli, Exit, Tool};
 use std::ffi::OsString;

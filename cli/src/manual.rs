@@ -1,6 +1,6 @@
-//! Man pages and completions, from the tables that the command lines are read by.
+//! Generates man pages and shell completions from the definitions that parse the command lines.
 
-use super::table::{Flag, GROUPS, Part, Value};
+use super::table::{Flag, GROUPS, Support, Value};
 use super::{ctl, utl};
 use clap::{Arg, ArgAction, Command};
 use clap_complete::Shell;
@@ -16,7 +16,8 @@ pub struct Completion {
     no_descriptions: bool,
 }
 
-/// The server as its tools are described. Its flags are read by `flags`.
+/// Describes the server's flags as a clap command, for man pages and completions only. The `flags`
+/// module does the actual parsing.
 fn server() -> Command {
     let arg = |heading: &'static str, flag: &Flag| {
         let arg = Arg::new(flag.name).long(flag.name).help(flag.help).help_heading(heading);
@@ -30,8 +31,8 @@ fn server() -> Command {
         }
     };
     let groups = GROUPS.iter().flat_map(|(heading, flags)| {
-        let acts = flags.iter().filter(|flag| flag.part == Part::Acts);
-        acts.map(|flag| arg(heading, flag))
+        let implemented = flags.iter().filter(|flag| flag.support == Support::Implemented);
+        implemented.map(|flag| arg(heading, flag))
     });
     let about = "A replicated key-value store that is compatible with the etcd v3 API";
     let more = "Runs one member of a Quorate cluster until it receives SIGTERM or SIGINT. Every \
@@ -45,7 +46,7 @@ fn all() -> [Command; 3] {
     [server(), ctl::command(), utl::command()]
 }
 
-/// For the name under which the tool was started.
+/// Returns the completion script for the name under which the program was invoked.
 pub fn completion_as_called(tool: Command, shell: Shell) -> String {
     let called = std::env::args_os().next().unwrap_or_default();
     match Path::new(&called).file_name().and_then(|name| name.to_str()) {
@@ -66,7 +67,7 @@ fn completion(mut command: Command, shell: Shell) -> String {
     String::from_utf8(script).expect("a script is text")
 }
 
-/// Into a directory that is made if it is not there.
+/// Writes all man pages and completion scripts into `dir`, creating it if necessary.
 pub fn write(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     for command in all() {
@@ -77,7 +78,7 @@ pub fn write(dir: &Path) -> io::Result<()> {
         }
         clap_mangen::generate_to(command, dir)?;
     }
-    // What follows a command's help is its examples.
+    // clap_mangen titles a command's `after_help` text "EXTRA". Here that text holds the examples.
     for page in std::fs::read_dir(dir)? {
         let page = page?.path();
         if page.extension().is_some_and(|ending| ending == "1") {
@@ -103,6 +104,6 @@ mod tests {
         assert!(read("quorateutl.bash").contains("verify"));
         assert!(read("quorate.fish").contains("quota-backend-bytes"));
         assert!(read("quorate.bash").contains("move-leader"));
-        std::fs::remove_dir_all(dir).expect("it is ours");
+        std::fs::remove_dir_all(dir).expect("remove the test directory");
     }
 }

@@ -6,15 +6,15 @@
 use quorate::types::limits;
 use std::path::Path;
 
-/// Memory that justifies one more client thread.
+/// Amount of the memory limit that is needed for each client thread.
 const BYTES_PER_THREAD: usize = 64 << 20;
-/// No buffer is made smaller: several requests of the largest default size must fit.
+/// Minimum size of a buffer, chosen so that several requests of the default maximum size fit.
 const BUFFER_BYTES_MIN: usize = 8 << 20;
 
 /// The memory that the process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// `None` if no cgroup limits it.
+    /// The cgroup's memory limit, or `None` if there is no limit.
     pub limit_bytes: Option<usize>,
 }
 
@@ -24,7 +24,8 @@ impl Memory {
         Memory { limit_bytes: cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup")) }
     }
 
-    /// One of `parts` equal parts of the limit, but at most `default`.
+    /// Returns the memory limit divided by `parts`, clamped between `BUFFER_BYTES_MIN` and
+    /// `default`.
     fn part(self, parts: usize, default: usize) -> usize {
         self.limit_bytes.map_or(default, |limit| (limit / parts).clamp(BUFFER_BYTES_MIN, default))
     }
@@ -38,7 +39,7 @@ impl Memory {
     pub fn waiting_write_bytes(self) -> usize {
         self.part(16, limits::WAITING_WRITES_BYTES_MAX)
     }
-    /// For each of the two buffers of one client thread.
+    /// Returns the size of each of a client thread's two buffers.
     pub fn client_buffer_bytes(self, threads: usize) -> usize {
         self.part(threads.max(1).saturating_mul(16), limits::CLIENT_BUFFER_BYTES_MAX)
     }
@@ -47,10 +48,11 @@ impl Memory {
     }
 }
 
-/// The lowest limit of the process's cgroup and its ancestors, under cgroup v1 or v2.
+/// Returns the lowest memory limit of the process's cgroup and its ancestors, under cgroup v1 or
+/// v2.
 ///
-/// `cgroups` is the content of /proc/self/cgroup. In a container its path may not exist below `mount`,
-/// whose root is then the container's own cgroup.
+/// `cgroups` is the content of /proc/self/cgroup. In a container, the path given there may not
+/// exist under `mount`; the root of `mount` is then the container's own cgroup.
 fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<usize> {
     let mut limits = Vec::new();
     for line in cgroups.lines() {

@@ -1,8 +1,8 @@
-//! How the tools print: as etcd's do.
+//! Formats sizes and tables in the same way as etcd's tools.
 
 use crate::go_text::escape_controls;
 
-/// Sizes in powers of 1000, two digits.
+/// Formats a size in decimal units, with one decimal place below 10: `1.0 kB`, `20 kB`.
 pub fn human_bytes(bytes: u64) -> String {
     let mut value = bytes as f64;
     let mut units = ["B", "kB", "MB", "GB", "TB"].into_iter();
@@ -15,7 +15,8 @@ pub fn human_bytes(bytes: u64) -> String {
     format!("{value:.digits$} {unit}")
 }
 
-/// A configured size, in the kind of unit that it was most likely typed in: `2.0 GiB`, `500 MB`.
+/// Formats a configured size in binary or decimal units, whichever the user most likely typed: `2.0
+/// GiB`, `500 MB`.
 pub fn human_limit(bytes: u64) -> String {
     let is_binary = bytes.is_multiple_of(1 << 20)
         || bytes.is_multiple_of(1 << 10) && !bytes.is_multiple_of(1000);
@@ -30,7 +31,7 @@ pub fn human_limit(bytes: u64) -> String {
     }
 }
 
-/// Centred headers over cells that stand to the right.
+/// Formats a table with centred headers and right-aligned cells.
 pub fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     let escaped = |row: &Vec<String>| row.iter().map(|cell| escape_controls(cell, &[])).collect();
     let rows: &Vec<Vec<String>> = &rows.iter().map(escaped).collect();

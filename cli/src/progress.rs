@@ -1,5 +1,6 @@
-//! How far something is that takes long: a bar with rate and time left in a terminal, else a line now and
-//! then. On standard error, so that output can be piped.
+//! Reports the progress of long operations, with the rate and the time left: as a bar on a
+//! terminal, and otherwise as a periodic line. It writes to standard error, so that standard output
+//! can be piped.
 
 use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::path::Path;
@@ -7,71 +8,73 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// What is over sooner says nothing.
-const QUIET: Duration = Duration::from_secs(2);
-/// Between two lines where there is no terminal.
-const TELL_EVERY: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// An operation that finishes within this time shows no progress.
+const INITIAL_DELAY: Duration = Duration::from_secs(2);
+/// Interval between progress lines when standard error is not a terminal.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Shown until it is dropped, by a thread of its own: also while the work stands still.
+/// A progress indicator that is shown until it is dropped. A separate thread updates it, so it
+/// stays current while the work is blocked.
 pub struct Progress {
     bar: ProgressBar,
-    teller: Option<(Sender<()>, JoinHandle<()>)>,
+    reporter: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
 #[derive(Clone, Copy)]
-enum Counts {
+enum Unit {
     Steps,
     Bytes,
-    /// What this process reads, beyond so much.
+    /// Bytes that this process has read, minus the given count at the start of the operation.
     Reading(u64),
 }
 
 impl Progress {
-    /// Of so many bytes; 0 if nobody knows how many there are.
+    /// Tracks progress in bytes. `total` is 0 if it is unknown.
     pub fn of_bytes(what: &'static str, total: u64) -> Progress {
-        Progress::new(what, total, Counts::Bytes)
+        Progress::new(what, total, Unit::Bytes)
     }
 
-    /// Of so many steps.
+    /// Tracks progress in steps. `total` is 0 if it is unknown.
     pub fn of_steps(what: &'static str, total: u64) -> Progress {
-        Progress::new(what, total, Counts::Steps)
+        Progress::new(what, total, Unit::Steps)
     }
 
-    /// For work that counts nothing, and reads a file so many `times`.
-    pub fn of_reading(what: &'static str, file: &Path, times: u64) -> Progress {
-        // Of a directory nobody knows what will be read.
+    /// Tracks work that reports no progress itself, by counting the bytes that the process reads.
+    /// The work is expected to read `file` in full `passes` times.
+    pub fn of_reading(what: &'static str, file: &Path, passes: u64) -> Progress {
+        // For a directory, the total is unknown.
         let known = std::fs::metadata(file).ok().filter(|file| file.is_file());
         Progress::new(
             what,
-            known.map_or(0, |file| file.len()) * times,
-            Counts::Reading(read_bytes()),
+            known.map_or(0, |file| file.len()) * passes,
+            Unit::Reading(read_bytes()),
         )
     }
 
-    fn new(what: &'static str, total: u64, counts: Counts) -> Progress {
+    fn new(what: &'static str, total: u64, unit: Unit) -> Progress {
         let bar = ProgressBar::with_draw_target(
             (total > 0).then_some(total),
             ProgressDrawTarget::hidden(),
         );
         bar.set_style(
-            ProgressStyle::with_template("{bar:24} {wide_msg}").expect("a template of ours"),
+            ProgressStyle::with_template("{bar:24} {wide_msg}").expect("the template is valid"),
         );
         let ((end, ended), shown) = (mpsc::channel(), bar.clone());
-        let tell = move || {
-            let mut due = QUIET;
-            while ended.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
-                if let Counts::Reading(before) = counts {
+        let report = move || {
+            let mut due = INITIAL_DELAY;
+            while ended.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                if let Unit::Reading(before) = unit {
                     shown.set_position(read_bytes().saturating_sub(before));
                 }
                 let took = shown.elapsed();
                 let line =
-                    format!("{what}: {}", line(counts, shown.position(), shown.length(), took));
+                    format!("{what}: {}", line(unit, shown.position(), shown.length(), took));
                 if took >= due && shown.is_hidden() {
-                    due = took + TELL_EVERY;
+                    due = took + REPORT_INTERVAL;
                     shown.set_draw_target(ProgressDrawTarget::stderr());
                     match (shown.is_hidden(), tracing::dispatcher::has_been_set()) {
-                        // A server's lines all have one form.
+                        // In the server, use the logger, so that all lines have the same format.
                         (true, true) => tracing::info!("{line}"),
                         (true, false) => eprintln!("{line}"),
                         (false, _) => {}
@@ -80,24 +83,24 @@ impl Progress {
                 shown.set_message(line);
             }
         };
-        let teller = std::thread::Builder::new().spawn(tell).ok().map(|thread| (end, thread));
-        Progress { bar, teller }
+        let reporter = std::thread::Builder::new().spawn(report).ok().map(|thread| (end, thread));
+        Progress { bar, reporter }
     }
 
     pub fn add(&mut self, done: u64) {
         self.bar.inc(done);
     }
 
-    /// So much is still to come.
-    pub fn set_left(&mut self, left: u64) {
+    /// Sets the amount of work that remains.
+    pub fn set_remaining(&mut self, left: u64) {
         self.bar.set_length(self.bar.position().saturating_add(left));
     }
 }
 
-fn line(counts: Counts, done: u64, total: Option<u64>, took: Duration) -> String {
-    let amount = |amount: u64| match counts {
-        Counts::Steps => amount.to_string(),
-        Counts::Bytes | Counts::Reading(_) => HumanBytes(amount).to_string(),
+fn line(unit: Unit, done: u64, total: Option<u64>, took: Duration) -> String {
+    let amount = |amount: u64| match unit {
+        Unit::Steps => amount.to_string(),
+        Unit::Bytes | Unit::Reading(_) => HumanBytes(amount).to_string(),
     };
     let rate = done as f64 / took.as_secs_f64();
     let (so_far, each) = (amount(done), amount(rate.round() as u64));
@@ -111,7 +114,8 @@ fn line(counts: Counts, done: u64, total: Option<u64>, took: Duration) -> String
     }
 }
 
-/// By this process, from files and pipes; 0 where the system does not say.
+/// Returns the number of bytes that this process has read from files and pipes, or 0 if the OS does
+/// not report it.
 fn read_bytes() -> u64 {
     let all = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
     let read = all.lines().find_map(|line| line.strip_prefix("rchar: "));
@@ -120,9 +124,9 @@ fn read_bytes() -> u64 {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if let Some((end, thread)) = self.teller.take() {
+        if let Some((end, thread)) = self.reporter.take() {
             drop(end);
-            // Its line is gone before anything else is said.
+            // Wait for the thread, so that it cannot draw over later output.
             let _ = thread.join();
         }
         self.bar.finish_and_clear();
@@ -143,9 +147,9 @@ mod tests {
 
     #[test]
     fn a_line_has_the_rate_and_the_time_left() {
-        let line = |counts, done, total| line(counts, done, total, Duration::from_secs(4));
-        assert_eq!(line(Counts::Steps, 100, Some(400)), "100 of 400, 25/s, 12 s left");
-        assert_eq!(line(Counts::Bytes, 8 << 20, None), "8.00 MiB, 2.00 MiB/s");
-        assert_eq!(line(Counts::Bytes, 0, Some(9)), "waiting for 4 s");
+        let line = |unit, done, total| line(unit, done, total, Duration::from_secs(4));
+        assert_eq!(line(Unit::Steps, 100, Some(400)), "100 of 400, 25/s, 12 s left");
+        assert_eq!(line(Unit::Bytes, 8 << 20, None), "8.00 MiB, 2.00 MiB/s");
+        assert_eq!(line(Unit::Bytes, 0, Some(9)), "waiting for 4 s");
     }
 }

@@ -42,7 +42,7 @@ const UTL_INTRO: &str = "\
 backups. It accepts etcdutl's commands and flags, and is also installed as `quorateutl`.
 ";
 
-/// Each page's file name and content.
+/// Returns the file name and content of each page.
 pub fn pages() -> [(&'static str, String); 3] {
     [
         ("flags.md", flags()),
@@ -64,7 +64,7 @@ fn flags() -> String {
             if flag.was_experimental {
                 text += &format!(" Also accepted as `--experimental-{}`.", flag.name);
             }
-            if let Some(note) = flag.part.note() {
+            if let Some(note) = flag.support.note() {
                 text += &format!(" (**{note}**)");
             }
             out += &format!("| `--{}{value}` | {} | {text} |\n", flag.name, code(flag.default));
@@ -91,7 +91,8 @@ fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
-/// `names` are the tool's name on the page and in the help's examples.
+/// Appends the section for `command` and its subcommands. `names` holds the tool's name on the
+/// page, and its name in the examples of the help text.
 fn section(out: &mut String, names: (&str, &str), parent: &str, command: &Command) {
     let path = format!("{parent}{}", command.get_name());
     let level = if parent.is_empty() { "##" } else { "###" };
@@ -123,7 +124,7 @@ fn value_name(arg: &Arg) -> String {
 }
 
 fn positional(arg: &Arg) -> String {
-    // Commands that count their arguments themselves, as etcdctl's do, take a list.
+    // Commands that check their own argument count, to match etcdctl's errors, declare a list.
     let is_list = matches!(arg.get_action(), clap::ArgAction::Append);
     match value_name(arg) {
         name if arg.is_last_set() => format!("[-- {name}]"),
@@ -132,7 +133,7 @@ fn positional(arg: &Arg) -> String {
     }
 }
 
-/// The table of a command's arguments and options, including options that `--help` omits.
+/// Returns the table of a command's arguments and options, including options that `--help` hides.
 fn arguments(command: &Command) -> String {
     let listed = command.get_arguments().filter(|arg| !(arg.is_positional() && arg.is_hide_set()));
     let rows: String = listed.map(|arg| row(command, arg)).collect();
@@ -178,7 +179,7 @@ fn code(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!("`{text}`") }
 }
 
-/// A help text as a Markdown sentence, with flag names set as code.
+/// Formats a help text as a Markdown sentence, with flag names as inline code.
 fn sentence(help: &str) -> String {
     let mut is_in_code = false;
     let words = help.split_whitespace().map(|word| {

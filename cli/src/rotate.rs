@@ -1,5 +1,5 @@
-//! A log file that is put aside when it is full: `q.log` becomes `q-2026-01-02T03-04-05.678.log`,
-//! packed if the operator wants it, and of those that were put aside the oldest are removed.
+//! Log file rotation. A full `q.log` is renamed to `q-2026-01-02T03-04-05.678.log` and optionally
+//! compressed, and the oldest rotated files are deleted.
 
 use super::logging::timestamp;
 use std::fs::{File, OpenOptions};
@@ -7,36 +7,36 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// When a file is full, and what is kept of those before it.
+/// The size at which a log file is rotated, and how many rotated files are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rotation {
     pub file_bytes_max: u64,
-    /// Files that were put aside; 0 is without bound.
+    /// Maximum number of rotated files to keep; 0 means no limit.
     pub files_max: usize,
-    /// 0 is without bound.
+    /// Maximum age of a rotated file, in days; 0 means no limit.
     pub days_max: u64,
-    /// Whether they are packed with gzip.
+    /// Whether rotated files are compressed with gzip.
     pub compress: bool,
 }
 
 const MB: u64 = 1 << 20;
 
 impl Rotation {
-    /// Reads `--log-rotation-config-json`, and says what of it has no effect.
+    /// Parses `--log-rotation-config-json`. Also returns the keys that have no effect.
     pub fn parse(text: &str) -> Result<(Rotation, Vec<String>), String> {
-        let wrong = |why: String| format!("improperly formatted log rotation config: {why}");
+        let invalid = |why: String| format!("improperly formatted log rotation config: {why}");
         let value: serde_json::Value =
-            serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
+            serde_json::from_str(text).map_err(|error| invalid(error.to_string()))?;
         let settings =
-            value.as_object().ok_or_else(|| wrong("expected a JSON object".to_string()))?;
+            value.as_object().ok_or_else(|| invalid("expected a JSON object".to_string()))?;
         let mut rotation =
             Rotation { file_bytes_max: 100 * MB, files_max: 0, days_max: 0, compress: false };
-        let mut idle = Vec::new();
+        let mut ignored = Vec::new();
         for (key, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
-            // A negative limit is no limit, as 0 is.
+            // A negative limit means no limit, like 0.
             let number = value.as_u64().or(value.as_i64().map(|_| 0));
-            let number = || number.ok_or_else(|| wrong(format!("{key} must be a number")));
-            // Go reads keys in any case.
+            let number = || number.ok_or_else(|| invalid(format!("{key} must be a number")));
+            // Go matches JSON keys case-insensitively.
             match key.to_lowercase().as_str() {
                 "maxsize" if number()? > 0 => {
                     rotation.file_bytes_max = number()?.saturating_mul(MB);
@@ -49,17 +49,17 @@ impl Rotation {
                 "compress" => {
                     let compress = value.as_bool();
                     rotation.compress =
-                        compress.ok_or_else(|| wrong(format!("{key} must be true or false")))?;
+                        compress.ok_or_else(|| invalid(format!("{key} must be true or false")))?;
                 }
                 _ if value.as_bool() == Some(false) => {}
-                _ => idle.push(key.clone()),
+                _ => ignored.push(key.clone()),
             }
         }
-        Ok((rotation, idle))
+        Ok((rotation, ignored))
     }
 }
 
-/// The file that is written now.
+/// The current log file, which is rotated when it is full.
 #[derive(Debug)]
 pub struct RotatingFile {
     path: PathBuf,
@@ -78,29 +78,30 @@ impl RotatingFile {
     pub fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let full = self.bytes + line.len() as u64 > self.rotation.file_bytes_max;
         if full && self.bytes > 0 {
-            self.put_aside(SystemTime::now())?;
+            self.rotate(SystemTime::now())?;
         }
         self.bytes += line.len() as u64;
         self.file.write_all(line)
     }
 
-    fn put_aside(&mut self, now: SystemTime) -> io::Result<()> {
+    fn rotate(&mut self, now: SystemTime) -> io::Result<()> {
         let (before, after) = self.name_parts();
         let micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
-        // To the millisecond, and without what some file systems do not take.
+        // Use millisecond precision, and avoid colons, which some file systems reject.
         let when = timestamp(micros)[..23].replace(':', "-");
-        let aside = self.path.with_file_name(format!("{before}{when}{after}"));
-        std::fs::rename(&self.path, &aside)?;
+        let rotated = self.path.with_file_name(format!("{before}{when}{after}"));
+        std::fs::rename(&self.path, &rotated)?;
         if self.rotation.compress {
-            // Nobody who logs waits for it. What cannot be packed stays as it is.
-            std::thread::spawn(move || pack(&aside));
+            // Compress in the background, so that logging does not block. On failure the file stays
+            // uncompressed.
+            std::thread::spawn(move || compress_file(&rotated));
         }
         self.file = append_to(&self.path)?;
         self.bytes = 0;
         self.remove_old(now, &before, &after)
     }
 
-    /// What stands before and after the time in the names of files that were put aside.
+    /// Returns the text before and after the timestamp in the name of a rotated file.
     fn name_parts(&self) -> (String, String) {
         let part = |part: Option<&std::ffi::OsStr>| part.map(|p| p.to_string_lossy().into_owned());
         let stem = part(self.path.file_stem()).unwrap_or_default();
@@ -113,21 +114,21 @@ impl RotatingFile {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
         };
-        let mut aside = Vec::new();
+        let mut rotated = Vec::new();
         for entry in std::fs::read_dir(folder)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            let plain = name.strip_suffix(PACKED).and_then(|name| name.strip_suffix('.'));
+            let plain = name.strip_suffix(GZIP_EXTENSION).and_then(|name| name.strip_suffix('.'));
             let plain = plain.unwrap_or(&name);
             let time = plain.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
             if time.is_some_and(|time| time.len() == 23 && time.starts_with(char::is_numeric)) {
-                aside.push(folder.join(name));
+                rotated.push(folder.join(name));
             }
         }
-        // The time in the name orders them.
-        aside.sort();
-        aside.reverse();
+        // The names contain the timestamp, so this sorts the files from newest to oldest.
+        rotated.sort();
+        rotated.reverse();
         let age = Duration::from_secs(self.rotation.days_max.saturating_mul(86_400));
-        for (newer, path) in aside.iter().enumerate() {
+        for (newer, path) in rotated.iter().enumerate() {
             let too_many = self.rotation.files_max > 0 && newer >= self.rotation.files_max;
             let written = || std::fs::metadata(path).and_then(|data| data.modified());
             let too_old = self.rotation.days_max > 0
@@ -140,13 +141,13 @@ impl RotatingFile {
     }
 }
 
-/// The ending of packed files.
-const PACKED: &str = "gz";
+/// Extension of compressed log files.
+const GZIP_EXTENSION: &str = "gz";
 
-/// Replaces a file by its packed form.
-fn pack(path: &Path) -> io::Result<()> {
-    let packed = File::create(super::beside(path, PACKED))?;
-    let mut encoder = flate2::write::GzEncoder::new(packed, flate2::Compression::default());
+/// Replaces a file with its gzip-compressed copy.
+fn compress_file(path: &Path) -> io::Result<()> {
+    let compressed = File::create(super::with_suffix(path, GZIP_EXTENSION))?;
+    let mut encoder = flate2::write::GzEncoder::new(compressed, flate2::Compression::default());
     io::copy(&mut File::open(path)?, &mut encoder)?;
     encoder.finish()?;
     std::fs::remove_file(path)
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_put_aside_and_the_oldest_go() {
+    fn a_full_file_is_rotated_and_the_oldest_are_deleted() {
         let folder = std::env::temp_dir().join(format!("quorate-rotate-{}", std::process::id()));
         std::fs::create_dir_all(&folder).expect("a folder");
         let path = folder.join("q.log");
@@ -185,7 +186,7 @@ mod tests {
         let mut file = RotatingFile::open(&path, rotation).expect("opened");
         for line in ["first\n", "second\n", "third\n", "fourth\n"] {
             file.write(line.as_bytes()).expect("written");
-            // Names have milliseconds.
+            // Rotated names have millisecond precision, so wait to keep them distinct.
             std::thread::sleep(Duration::from_millis(2));
         }
         let mut names: Vec<String> = std::fs::read_dir(&folder)
@@ -197,8 +198,8 @@ mod tests {
         assert_eq!(names.len(), 4, "{names:?}");
         assert_eq!((read(&names[0]), read(&names[1])), ("second\n".into(), "third\n".into()));
         assert_eq!((read("q-notes.log"), read("q.log")), ("mine".into(), "fourth\n".into()));
-        // Packed ones count like the others.
-        pack(&folder.join(&names[0])).expect("packed");
+        // Compressed files also count towards the limit.
+        compress_file(&folder.join(&names[0])).expect("packed");
         assert!(folder.join(format!("{}.gz", names[0])).exists());
         file.write(b"fifth, long\n").expect("written");
         assert!(!folder.join(format!("{}.gz", names[0])).exists(), "the oldest is gone");

@@ -1,35 +1,36 @@
-//! `--cert-file` and its neighbours, for clients and for peers: what they mean together.
+//! Builds and validates the client and peer TLS options from `--cert-file` and the related flags.
 
-use super::checks::Checks;
+use super::checks::FlagReader;
 use quorate::tls::{TlsOptions, suites};
 use quorate::types::url::Url;
 
-pub fn of_clients(flags: &mut Checks<'_>) -> TlsOptions {
+pub fn client_tls_options(flags: &mut FlagReader<'_>) -> TlsOptions {
     let options = TlsOptions {
         crl_file: flags.path("client-crl-file"),
         allowed_hostnames: flags.list("client-cert-allowed-hostname"),
-        ..of_side(flags, "")
+        ..common_tls_options(flags, "")
     };
-    // Said even where nothing is encrypted yet. Both sides have the same.
+    // Reported even if TLS is not in use. Peers share these two flags, so one check is enough.
     if let Err(why) = suites::versions(&options) {
-        flags.wrong(format!("--tls-min-version, --tls-max-version: {why}"));
+        flags.add_error(format!("--tls-min-version, --tls-max-version: {why}"));
     }
     options
 }
 
-pub fn of_peers(flags: &mut Checks<'_>) -> TlsOptions {
+pub fn peer_tls_options(flags: &mut FlagReader<'_>) -> TlsOptions {
     TlsOptions {
         crl_file: flags.path("peer-crl-file"),
         allowed_cns: flags.list("peer-cert-allowed-cn"),
         allowed_hostnames: flags.list("peer-cert-allowed-hostname"),
         skip_client_san_verification: flags.switch("peer-skip-client-san-verification"),
-        ..of_side(flags, "peer-")
+        ..common_tls_options(flags, "peer-")
     }
 }
 
-/// What both sides have flags for (`--cert-file`, `--peer-cert-file`), or one flag for both.
-fn of_side(flags: &mut Checks<'_>, side: &str) -> TlsOptions {
-    let name = |name: &str| format!("{side}{name}");
+/// Reads the TLS flags that apply to both clients and peers. `prefix` is empty for the client
+/// flags (`--cert-file`) and `peer-` for the peer flags (`--peer-cert-file`).
+fn common_tls_options(flags: &mut FlagReader<'_>, prefix: &str) -> TlsOptions {
+    let name = |name: &str| format!("{prefix}{name}");
     let options = TlsOptions {
         cert_file: flags.path(&name("cert-file")),
         key_file: flags.path(&name("key-file")),
@@ -49,35 +50,35 @@ fn of_side(flags: &mut Checks<'_>, side: &str) -> TlsOptions {
         (&options.client_cert_file, &options.client_key_file, "client-"),
     ] {
         if cert.is_some() != key.is_some() {
-            flags.wrong(format!(
-                "--{side}{name}cert-file and --{side}{name}key-file must both be given"
+            flags.add_error(format!(
+                "--{prefix}{name}cert-file and --{prefix}{name}key-file must both be given"
             ));
         }
     }
     options
 }
 
-/// Certificates must be there where URLs ask for them.
+/// Checks that a certificate is configured for every TLS URL.
 pub fn check_urls(
-    flags: &mut Checks<'_>,
+    flags: &mut FlagReader<'_>,
     (client_tls, client_urls): (&TlsOptions, &[Url]),
     metrics_urls: &[Url],
     (peer_tls, peer_urls): (&TlsOptions, &[Url]),
 ) {
     let secure = |urls: &[Url]| urls.iter().find(|url| url.scheme().is_secure()).cloned();
     if let (Some(url), false) = (secure(client_urls), client_tls.is_on()) {
-        flags.wrong(format!(
+        flags.add_error(format!(
             "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with \
              HTTPS scheme"
         ));
     }
     if secure(metrics_urls).is_some() && !client_tls.is_on() {
-        flags.wrong(
+        flags.add_error(
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
         );
     }
     if let (Some(url), false) = (secure(peer_urls), peer_tls.is_on()) {
-        flags.wrong(format!(
+        flags.add_error(format!(
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {url} \
              with HTTPS scheme"
         ));

@@ -1,10 +1,11 @@
-//! From a checked configuration to a serving member, and to its end.
+//! Runs a member from a validated configuration, from startup to shutdown.
 //!
-//! The order keeps a refused start from touching anything: flags, a look at the data directory,
-//! the ports; only then is anything written or answered. The start itself is `quorate::startup`.
+//! The order of the steps ensures that a refused start modifies no data: validate the flags,
+//! inspect the data directory, open the listeners, and only then write or serve anything. The
+//! startup logic itself is in `quorate::startup`.
 
 use super::config::Config;
-use super::doors::{ClientPorts, Doors};
+use super::doors::{ClientPorts, Listeners};
 use super::memory::Memory;
 use super::progress::Progress;
 use super::{discovery, story, systemd};
@@ -32,18 +33,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Between two looks at whether the member is ready.
-const READY_LOOK: Duration = Duration::from_millis(5);
-/// Between a removed member's last act and its end, as with etcd.
+/// Interval between checks of whether the member is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Delay before a removed member exits, as in etcd.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
-/// Between two counts of what is left of a long lease (etcd: 5 minutes).
+/// Interval between checkpoints of a long lease's remaining TTL. etcd also uses 5 minutes.
 const LEASE_CHECKPOINT_MS: u64 = 300_000;
 
-/// Why a server has ended. The text says what to do.
+/// The error that stopped the server. The text says what the operator should do.
 #[derive(Debug)]
 pub struct Failure {
     pub text: String,
-    /// Starting it again is no cure, or makes it worse.
+    /// Whether a restart would not help, or would make the problem worse.
     pub is_final: bool,
 }
 
@@ -53,7 +54,7 @@ impl From<String> for Failure {
     }
 }
 
-/// Serves until told to stop or until the member cannot go on.
+/// Runs the member until it receives a stop signal or fails.
 pub fn serve(config: &Config) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -84,7 +85,8 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
 }
 
 async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
-    // Ahead of the ports, which may write certificates into the data directory.
+    // Inspect the data directory before opening the listeners, which may write certificates into
+    // it.
     let plan = startup::plan(&io.disk, &config.location());
     let data_dir = plan.as_ref().map_or(&config.data_dir, |plan| &plan.data_dir).clone();
     let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
@@ -92,13 +94,13 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     story::starting(config, io.disk.exists(&store).unwrap_or(false));
     let Plan { action, .. } = plan.map_err(|error| error.to_string())?;
     descriptors::claim();
-    let doors = Doors::open(config)?;
-    io.net = Arc::new(doors.peers);
+    let listeners = Listeners::open(config)?;
+    io.net = Arc::new(listeners.peers);
 
     let tokens = config.auth_token.open()?;
     let options = AuthOptions { tokens, bcrypt_cost: config.bcrypt_cost };
     let config = &*match action {
-        Action::Bootstrap => discovery::complete(config, &io).await?,
+        Action::Bootstrap => discovery::discover_members(config, &io).await?,
         _ => Cow::Borrowed(config),
     };
     let is_takeover = matches!(action, Action::TakeOver | Action::ResumeTakeover);
@@ -106,17 +108,18 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let started = startup::start(&io, startup_options(config)).await;
     drop(progress);
     let running = started.map_err(|error| error.to_string())?;
-    // Not before: until here a signal simply ends the process.
+    // Install the handlers only now, so that a signal during startup simply kills the process.
     let stop = stop_signal()?;
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
-    let outcome = serve_clients(config, options, doors.clients, &running, &io, stop).await;
-    // Whatever happened, the member ends in order.
+    let outcome = serve_clients(config, options, listeners.clients, &running, &io, stop).await;
+    // Shut down gracefully, even if serving failed.
     let ended = start::close(&running, &*io.clock).await;
     outcome?;
     let text = match ended {
         Ended::Asked => return Ok(()),
         Ended::Removed => {
-            // Whoever has removed it may be about to end it: that is no failure then.
+            // The operator that removed the member may be about to send SIGTERM. That counts as a
+            // clean exit.
             biased_select! {
                 _ = terminate.recv() => return Ok(()),
                 () = io.clock.sleep_until(io.clock.now() + REMOVED_WAIT) => {},
@@ -137,13 +140,14 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
                  --initial-cluster-state existing"
             )
         }
-        // What the disk has refused, the kernel may pretend to have written.
+        // A restart is unsafe: after a failed write, the kernel may serve data that never reached
+        // the disk.
         Ended::Storage(error) => format!("stopped: {error}"),
     };
     Err(Failure { text, is_final: true })
 }
 
-/// Serves clients until a signal or until the member ends by itself.
+/// Serves clients until a stop signal arrives or the member stops by itself.
 async fn serve_clients(
     config: &Config,
     options: AuthOptions,
@@ -176,9 +180,9 @@ async fn serve_clients(
             .then(|| Arc::new(Semaphore::new(config.concurrent_streams_max as usize))),
     });
     let traces = config.traces.clone().map(|traces| Tracer::start(traces, io)).transpose()?;
-    let ClientPorts { open, options: server_options, strangers } = ports;
+    let ClientPorts { open, options: server_options, peer_http } = ports;
     let naming = Arc::new(Naming { domain: config.keyspace_domain.clone() });
-    let server = Front::serve(open, strangers, &server_options, &shards, &|counters| {
+    let server = Front::serve(open, peer_http, &server_options, &shards, &|counters| {
         let (http, naming, traces) = (http.clone(), naming.clone(), traces.clone());
         let setup = Setup::new(options.clone(), counters, shards.clone());
         Front::new(&handle, Setup { http, naming, traces, ..setup })
@@ -186,7 +190,7 @@ async fn serve_clients(
     .map_err(|error| format!("cannot serve clients: {error}"))?;
     let ready = async {
         while !is_ready(&handle) {
-            io.clock.sleep_until(io.clock.now() + READY_LOOK).await;
+            io.clock.sleep_until(io.clock.now() + READY_POLL_INTERVAL).await;
         }
         for address in server.addresses() {
             tracing::info!(%address, "ready to serve client requests");
@@ -197,7 +201,7 @@ async fn serve_clients(
         systemd::ready();
         let defragmented = defragment_at_start(handle.clone(), config.defrag_threshold_bytes);
         io.tasks.spawn("defragment", TaskKind::Shared, Box::pin(defragmented));
-        systemd::watch(&handle, io).await;
+        systemd::run_watchdog(&handle, io).await;
     };
     biased_select! {
         () = &mut stop => {},
@@ -206,13 +210,14 @@ async fn serve_clients(
     }
     systemd::stopping();
     story::closing(config);
-    // Leadership leaves while requests under way are still answered.
+    // Transfer leadership while in-flight requests can still be answered.
     running.stop();
     server.stop().await;
     Ok(())
 }
 
-/// Gives the file's free space back if it is at least so much; 0 is never.
+/// Defragments the store if it has at least `threshold_bytes` of free space. A threshold of 0
+/// disables this.
 async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
     if threshold_bytes == 0 {
         return;
@@ -223,7 +228,7 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
         tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
         return;
     }
-    // What becomes of it is in the log. Only a member that stops does not end it.
+    // The outcome is logged elsewhere. Only a member that is stopping abandons the defragmentation.
     let _ = handle.defragment().await;
 }
 
@@ -244,8 +249,8 @@ fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::
         .map_err(|error| format!("cannot install a signal handler: {error}"))
 }
 
-/// Waits until the leader has compared what this member holds with what the others do
-/// (`node::agreement`), or for as long as a request may take.
+/// Waits for the leader to compare this member's state hash with the other members' hashes, and
+/// fails if that raised a CORRUPT alarm. The wait for a leader is limited to the request timeout.
 async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Result<(), String> {
     let id = node.member_id();
     tracing::info!("local-member-id" = %id, "starting initial corruption check");
@@ -253,7 +258,7 @@ async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Re
     let clock = &io.clock;
     let deadline = clock.now() + Duration::from_secs(5) + 2 * election;
     while !is_ready(node) && clock.now() < deadline {
-        clock.sleep_until(clock.now() + READY_LOOK).await;
+        clock.sleep_until(clock.now() + READY_POLL_INTERVAL).await;
     }
     clock.sleep_until(clock.now() + election).await;
     let view = node.view();
@@ -269,7 +274,8 @@ async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Re
     Ok(())
 }
 
-/// A member is ready once the cluster knows it and it knows a leader (etcd's rule).
+/// A member is ready once it has published itself to the cluster and knows a leader (etcd's rule),
+/// and its replica has caught up.
 fn is_ready(handle: &NodeHandle) -> bool {
     handle.has_leader()
         && handle.is_current()
@@ -279,7 +285,7 @@ fn is_ready(handle: &NodeHandle) -> bool {
             .any(|member| member.id == handle.member_id() && member.incarnation.is_some())
 }
 
-/// What the flags mean for a member's start, its data directory apart.
+/// Builds the member's start settings that do not concern the data directory.
 pub fn start_config(config: &Config) -> StartConfig {
     StartConfig {
         listen_peers: config.listen_peer_urls.iter().map(Url::address).collect(),
@@ -306,15 +312,15 @@ pub fn start_config(config: &Config) -> StartConfig {
     }
 }
 
-/// What the flags mean for the data directory: found a member, or recover the one that is there.
-/// Only a member that joins a cluster waits for anybody.
+/// Builds the settings for bootstrapping a new member or recovering the existing one in the data
+/// directory. Waits for other members only when joining a cluster.
 pub async fn boot_config(config: &Config, io: &Io) -> Result<BootConfig, String> {
     startup::boot_config(io, &startup_options(config)).await.map_err(|error| error.to_string())
 }
 
-/// What the flags mean for `startup::start`.
+/// Builds the options for `startup::start`.
 pub fn startup_options(config: &Config) -> Options {
-    // The start fills in who the member is.
+    // The IDs are placeholders, which `startup::start` fills in.
     let mut core = CoreConfig::new(ClusterId(0), NodeId::NONE, Incarnation(0), 0);
     core.client_urls = config.advertise_client_urls.iter().map(Url::to_string).collect();
     core.tick_ms = config.heartbeat_ms;
@@ -328,7 +334,7 @@ pub fn startup_options(config: &Config) -> Options {
     core.pre_vote = config.pre_vote;
     core.request_bytes_max = config.request_bytes_max;
     let memory = Memory::of_this_process();
-    // One request of the largest size must be able to wait.
+    // The queue of waiting writes must have space for a request of the maximum size.
     core.waiting_bytes_max =
         memory.waiting_write_bytes().max(config.request_bytes_max.saturating_mul(2));
     core.watch_bytes_max = memory.watch_bytes();

@@ -1,12 +1,13 @@
-//! What the log says first and last: which program with which settings, and why it ends. Phrases
-//! and field names are etcd's.
+//! The log messages for startup and shutdown: the version and settings, and the reason for exiting.
+//! The wording and field names are etcd's.
 
 use super::config::{ClusterState, Config, joined};
 use super::memory::Memory;
 use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
 use std::time::Duration;
 
-/// `initialized`: the data directory holds a member already, and decides who this is.
+/// Logs the version and the settings. `initialized` means that the data directory already holds a
+/// member, whose identity then overrides the bootstrap flags.
 pub fn starting(config: &Config, initialized: bool) {
     let members: Vec<String> = config
         .initial_cluster
@@ -53,7 +54,7 @@ pub fn closing(config: &Config) {
     );
 }
 
-/// `cause` is what the process ends with, if not in good order.
+/// Logs the final message. `cause` is the error, or `None` after a graceful shutdown.
 pub fn closed(config: &Config, cause: Option<&str>) {
     let (name, dir) = (&config.name, config.data_dir.display());
     match cause {

@@ -1,5 +1,5 @@
-//! What systemd is told: that the member serves (`Type=notify`), that it is alive (`WatchdogSec=`), and
-//! that it stops. Without systemd nothing happens.
+//! Notifies systemd that the member is ready (`Type=notify`), alive (`WatchdogSec=`) or stopping.
+//! Does nothing outside systemd.
 
 use quorate::io::Io;
 use quorate::node::NodeHandle;
@@ -7,37 +7,38 @@ use sd_notify::NotifyState;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The member serves clients.
+/// Reports that the member is serving clients.
 pub fn ready() {
-    tell(NotifyState::Ready);
+    notify_or_warn(NotifyState::Ready);
 }
 
-/// The member goes away in order.
+/// Reports that the member is shutting down gracefully.
 pub fn stopping() {
-    tell(NotifyState::Stopping);
+    notify_or_warn(NotifyState::Stopping);
 }
 
-/// Tells, twice in the time that systemd allows, that the member is alive: as long as its core turns.
-/// One that hangs, in a disk that does not answer for example, is silent. Never ends.
-pub async fn watch(handle: &NodeHandle, io: &Io) {
+/// Pings the watchdog twice per watchdog period, as long as the core's loop makes progress. A
+/// member that hangs, for example on an unresponsive disk, stops pinging. Never returns.
+pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     let mut turns = None;
     loop {
         let now = handle.turns();
         if turns.replace(now) != Some(now) {
-            tell(NotifyState::Watchdog);
+            notify_or_warn(NotifyState::Watchdog);
         }
         io.clock.sleep_until(io.clock.now() + limit / 2).await;
     }
 }
 
-fn tell(state: NotifyState<'_>) {
+fn notify_or_warn(state: NotifyState<'_>) {
     if let Err(error) = notify(state) {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }
 
-/// The library takes only a path, but `@name` is a socket in the abstract namespace.
+/// Sends a notification. `sd_notify` supports only socket paths, so an abstract socket (`@name`) is
+/// handled here.
 fn notify(state: NotifyState<'_>) -> std::io::Result<()> {
     let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
     match socket.as_encoded_bytes() {

@@ -1,27 +1,28 @@
-//! Every flag of etcd 3.5, 3.6 and 3.7, and a few of Quorate's own: names, defaults, what they are
-//! for, and whether anything here acts on them.
+//! The table of server flags: every flag of etcd 3.5, 3.6 and 3.7, and a few of Quorate's own, with
+//! their defaults, help texts and level of support.
 //!
-//! A row that is marked `idle` is taken, and named in one warning when it asks for something:
-//! nothing is ignored in silence. Whoever makes such a flag act takes the mark away.
+//! A flag that is marked `ignored` is accepted, but a non-default value causes a warning, so that
+//! nothing is silently ignored. Remove the mark when you implement the flag.
 
 /// One flag of the server.
 pub struct Flag {
     pub name: &'static str,
     pub value: Value,
-    /// What counts when it is not given; empty where `config` derives it from other flags.
+    /// The default value. Empty if there is none, or if `Config` derives it from other flags.
     pub default: &'static str,
     pub help: &'static str,
-    pub part: Part,
-    /// etcd 3.5 has it as `--experimental-NAME`, and 3.6 by both names.
+    pub support: Support,
+    /// Whether the flag is also accepted as `--experimental-NAME`. etcd 3.5 has only that name, and
+    /// 3.6 has both.
     pub was_experimental: bool,
 }
 
-/// What is written after a flag.
+/// The kind of value that a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// True without one; then `--flag=false` needs its equals sign, as in Go.
+    /// A boolean flag, which is true if it is given without a value.
     Switch,
-    /// Needs one; what help calls it.
+    /// A flag that requires a value. The string is the placeholder shown in the help.
     Named(&'static str),
 }
 
@@ -40,24 +41,24 @@ impl Value {
     }
 }
 
-/// What a flag does here.
+/// How far Quorate supports a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    Acts,
-    /// There is nothing to act on, or nothing acts on it yet.
-    Idle,
-    /// What it asks for is not here, and going on without it would be another server than the
-    /// one that was asked for. Says what to do.
-    Refused(&'static str),
+pub enum Support {
+    Implemented,
+    /// Accepted but ignored, because the flag does not apply to Quorate or is not implemented.
+    Ignored,
+    /// A non-default value is rejected, because ignoring it would give the operator a different
+    /// server than requested. The string says what to do instead.
+    Rejected(&'static str),
 }
 
 impl Flag {
-    const fn idle(mut self) -> Flag {
-        self.part = Part::Idle;
+    const fn ignored(mut self) -> Flag {
+        self.support = Support::Ignored;
         self
     }
-    const fn refused(mut self, remedy: &'static str) -> Flag {
-        self.part = Part::Refused(remedy);
+    const fn rejected(mut self, remedy: &'static str) -> Flag {
+        self.support = Support::Rejected(remedy);
         self
     }
     const fn was_experimental(mut self) -> Flag {
@@ -73,15 +74,15 @@ const fn flag(
     help: &'static str,
 ) -> Flag {
     let value = Value::Named(value);
-    Flag { name, value, default, help, part: Part::Acts, was_experimental: false }
+    Flag { name, value, default, help, support: Support::Implemented, was_experimental: false }
 }
 
 const fn switch(name: &'static str, default: bool, help: &'static str) -> Flag {
     let default = if default { "true" } else { "false" };
-    Flag { name, value: Value::Switch, default, help, part: Part::Acts, was_experimental: false }
+    Flag { name, value: Value::Switch, default, help, support: Support::Implemented, was_experimental: false }
 }
 
-/// As help shows them, by heading.
+/// All flags, grouped under their headings in the help.
 pub const GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
@@ -94,13 +95,13 @@ pub const GROUPS: &[(&str, &[Flag])] = &[
     ("etcd v2 API (not implemented)", V2),
 ];
 
-impl Part {
-    /// The note after a flag's description in the help and in the reference.
+impl Support {
+    /// Returns the note that follows a flag's description in the help and in the reference.
     pub fn note(self) -> Option<&'static str> {
         match self {
-            Part::Acts => None,
-            Part::Idle => Some("no effect"),
-            Part::Refused(_) => Some("not supported"),
+            Support::Implemented => None,
+            Support::Ignored => Some("no effect"),
+            Support::Rejected(_) => Some("not supported"),
         }
     }
 }
@@ -109,8 +110,8 @@ pub fn flags() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|(_, flags)| flags.iter())
 }
 
-/// Switches of long ago that etcd still takes and ignores.
-pub const FORGOTTEN: &[&str] = &[
+/// Obsolete flags that etcd still accepts and ignores.
+pub const OBSOLETE: &[&str] = &[
     "cluster-active-size",
     "cluster-remove-delay",
     "cluster-sync-interval",
@@ -153,11 +154,11 @@ const MEMBER: &[Flag] = &[
         "Time without a heartbeat before a follower starts an election, in milliseconds. Must be \
          at least 5 times --heartbeat-interval, and at most 50000"),
     switch("initial-election-tick-advance", true,
-        "Shorten the first election timeout after the member starts").idle(),
+        "Shorten the first election timeout after the member starts").ignored(),
     switch("pre-vote", true,
         "Use Raft's pre-vote phase, so that a rejoining member does not disrupt the leader"),
-    flag("raft-read-timeout", "DURATION", "5s", "Read timeout on peer connections").idle(),
-    flag("raft-write-timeout", "DURATION", "5s", "Write timeout on peer connections").idle(),
+    flag("raft-read-timeout", "DURATION", "5s", "Read timeout on peer connections").ignored(),
+    flag("raft-write-timeout", "DURATION", "5s", "Write timeout on peer connections").ignored(),
     flag("max-learners", "N", "1",
         "Maximum number of learners (non-voting members) in the cluster").was_experimental(),
     switch("strict-reconfig-check", true,
@@ -188,9 +189,9 @@ const CLUSTERING: &[Flag] = &[
          add`"),
     flag("discovery", "URL", "",
         "URL of an etcd v2 discovery service")
-        .refused("list the members in --initial-cluster instead"),
-    flag("discovery-fallback", "MODE", "exit", "Behavior when v2 discovery fails").idle(),
-    flag("discovery-proxy", "URL", "", "HTTP proxy for v2 discovery").idle(),
+        .rejected("list the members in --initial-cluster instead"),
+    flag("discovery-fallback", "MODE", "exit", "Behavior when v2 discovery fails").ignored(),
+    flag("discovery-proxy", "URL", "", "HTTP proxy for v2 discovery").ignored(),
     flag("discovery-srv", "DOMAIN", "", "Domain whose DNS SRV records list the initial members"),
     flag("discovery-srv-name", "NAME", "",
         "Suffix added to the DNS SRV service name, to distinguish clusters in the same domain"),
@@ -199,19 +200,19 @@ const CLUSTERING: &[Flag] = &[
     flag("discovery-token", "TOKEN", "",
         "Token that identifies this cluster in the discovery service"),
     flag("discovery-dial-timeout", "DURATION", "2s",
-        "Timeout for connecting to the discovery service").idle(),
+        "Timeout for connecting to the discovery service").ignored(),
     flag("discovery-request-timeout", "DURATION", "5s",
         "Timeout for each request to the discovery service"),
     flag("discovery-keepalive-time", "DURATION", "2s",
-        "Interval between keepalive pings to the discovery service").idle(),
+        "Interval between keepalive pings to the discovery service").ignored(),
     flag("discovery-keepalive-timeout", "DURATION", "6s",
-        "Timeout for keepalive pings to the discovery service").idle(),
+        "Timeout for keepalive pings to the discovery service").ignored(),
     switch("discovery-insecure-transport", true,
         "Connect to the discovery service without TLS. In Quorate, the URL scheme in \
          --discovery-endpoints decides whether TLS is used")
-        .idle(),
+        .ignored(),
     switch("discovery-insecure-skip-tls-verify", false,
-        "Skip verification of the discovery service's certificate").idle(),
+        "Skip verification of the discovery service's certificate").ignored(),
     flag("discovery-cert", "FILE", "", "Client certificate for the discovery service (PEM)"),
     flag("discovery-key", "FILE", "", "Private key for --discovery-cert (PEM)"),
     flag("discovery-cacert", "FILE", "",
@@ -232,8 +233,8 @@ const CERTIFICATES: &[Flag] = &[
         "Require clients to present a certificate signed by a CA in --trusted-ca-file. If \
          authentication is enabled, the certificate's common name (CN) is used as the user name"),
     flag("client-cert-file", "FILE", "",
-        "Client certificate that etcd uses when it connects to its own client URLs (PEM)").idle(),
-    flag("client-key-file", "FILE", "", "Private key for --client-cert-file (PEM)").idle(),
+        "Client certificate that etcd uses when it connects to its own client URLs (PEM)").ignored(),
+    flag("client-key-file", "FILE", "", "Private key for --client-cert-file (PEM)").ignored(),
     flag("client-crl-file", "FILE", "",
         "Certificate revocation list (CRL) for client certificates"),
     flag("client-cert-allowed-hostname", "NAMES", "",
@@ -276,7 +277,7 @@ const CLIENTS: &[Flag] = &[
     flag("max-concurrent-streams", "N", "4294967295",
         "Maximum number of concurrent streams on one client connection"),
     flag("grpc-keepalive-min-time", "DURATION", "5s",
-        "Minimum interval that a client must leave between its pings").idle(),
+        "Minimum interval that a client must leave between its pings").ignored(),
     flag("grpc-keepalive-interval", "DURATION", "2h",
         "Interval between pings on an idle client connection; 0 disables pings"),
     flag("grpc-keepalive-timeout", "DURATION", "20s",
@@ -325,7 +326,7 @@ const LOGS: &[Flag] = &[
     flag("log-outputs", "OUTPUTS", "default",
         "Log destinations, comma-separated: stderr, stdout, systemd/journal or file paths. The \
          value `default` means stderr"),
-    switch("disable-log-sampling", false, "Disable sampling of repeated log messages").idle(),
+    switch("disable-log-sampling", false, "Disable sampling of repeated log messages").ignored(),
     switch("enable-log-rotation", false,
         "Rotate the log file; --log-outputs must name exactly one file"),
     flag("log-rotation-config-json", "JSON",
@@ -342,7 +343,7 @@ const LOGS: &[Flag] = &[
          RPC"),
     flag("listen-metrics-urls", "URLS", "",
         "Additional URLs that serve only /metrics, /health, /livez and /readyz, comma-separated"),
-    switch("enable-pprof", false, "Serve Go profiling data").idle(),
+    switch("enable-pprof", false, "Serve Go profiling data").ignored(),
     switch("enable-distributed-tracing", false,
         "Export request traces with OpenTelemetry (OTLP)").was_experimental(),
     flag("distributed-tracing-address", "ADDRESS", "localhost:4317",
@@ -390,19 +391,19 @@ const STORAGE: &[Flag] = &[
          defragmentation at startup")
         .was_experimental(),
     flag("compaction-batch-limit", "N", "1000",
-        "Maximum number of revisions deleted in one compaction batch").was_experimental().idle(),
+        "Maximum number of revisions deleted in one compaction batch").was_experimental().ignored(),
     flag("compaction-sleep-interval", "DURATION", "10ms",
-        "Pause between compaction batches").was_experimental().idle(),
+        "Pause between compaction batches").was_experimental().ignored(),
     flag("downgrade-check-time", "DURATION", "5s",
-        "Interval between checks of the downgrade status").was_experimental().idle(),
+        "Interval between checks of the downgrade status").was_experimental().ignored(),
     flag("backend-batch-interval", "DURATION", "0s",
-        "Maximum time before a bbolt transaction is committed").idle(),
+        "Maximum time before a bbolt transaction is committed").ignored(),
     flag("backend-batch-limit", "N", "0",
-        "Maximum number of operations in a bbolt transaction").idle(),
-    flag("backend-bbolt-freelist-type", "TYPE", "map", "Type of the bbolt freelist").idle(),
-    flag("max-snapshots", "N", "5", "Maximum number of snapshot files to keep").idle(),
-    flag("max-wals", "N", "5", "Maximum number of WAL files to keep").idle(),
-    flag("v2-deprecation", "PHASE", "not-yet", "Deprecation stage of the v2 store").idle(),
+        "Maximum number of operations in a bbolt transaction").ignored(),
+    flag("backend-bbolt-freelist-type", "TYPE", "map", "Type of the bbolt freelist").ignored(),
+    flag("max-snapshots", "N", "5", "Maximum number of snapshot files to keep").ignored(),
+    flag("max-wals", "N", "5", "Maximum number of WAL files to keep").ignored(),
+    flag("v2-deprecation", "PHASE", "not-yet", "Deprecation stage of the v2 store").ignored(),
 ];
 
 #[rustfmt::skip]
@@ -431,28 +432,28 @@ const GATES: &[Flag] = &[
          in Quorate"),
     switch("experimental-stop-grpc-service-on-defrag", false,
         "Stop serving clients during defragmentation (feature gate StopGRPCServiceOnDefrag)")
-        .idle(),
+        .ignored(),
     switch("experimental-txn-mode-write-with-shared-buffer", true,
         "Use a shared buffer in write transactions (feature gate TxnModeWriteWithSharedBuffer)")
-        .idle(),
+        .ignored(),
 ];
 
-/// etcd 3.5 itself calls these deprecated.
+/// The v2 flags, which etcd 3.5 itself deprecates.
 #[rustfmt::skip]
 pub const V2: &[Flag] = &[
-    switch("enable-v2", false, "Serve the v2 API").idle(),
+    switch("enable-v2", false, "Serve the v2 API").ignored(),
     flag("experimental-enable-v2v3", "PREFIX", "",
-        "Key prefix for serving the v2 API from the v3 store").idle(),
+        "Key prefix for serving the v2 API from the v3 store").ignored(),
     flag("proxy", "MODE", "off",
         "Run as a v2 proxy; only off is accepted")
-        .refused("Quorate has no v2 proxy; connect clients directly to the members"),
+        .rejected("Quorate has no v2 proxy; connect clients directly to the members"),
     flag("proxy-failure-wait", "MS", "5000",
-        "Time for which the v2 proxy avoids a failed endpoint, in milliseconds").idle(),
+        "Time for which the v2 proxy avoids a failed endpoint, in milliseconds").ignored(),
     flag("proxy-refresh-interval", "MS", "30000",
-        "Interval between endpoint refreshes of the v2 proxy, in milliseconds").idle(),
+        "Interval between endpoint refreshes of the v2 proxy, in milliseconds").ignored(),
     flag("proxy-dial-timeout", "MS", "1000",
-        "Dial timeout of the v2 proxy, in milliseconds").idle(),
+        "Dial timeout of the v2 proxy, in milliseconds").ignored(),
     flag("proxy-write-timeout", "MS", "5000",
-        "Write timeout of the v2 proxy, in milliseconds").idle(),
-    flag("proxy-read-timeout", "MS", "0", "Read timeout of the v2 proxy, in milliseconds").idle(),
+        "Write timeout of the v2 proxy, in milliseconds").ignored(),
+    flag("proxy-read-timeout", "MS", "0", "Read timeout of the v2 proxy, in milliseconds").ignored(),
 ];

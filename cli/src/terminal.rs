@@ -1,15 +1,16 @@
-//! Keeps names, keys and error texts that others have chosen from controlling the user's terminal.
+//! Escapes control characters in output, so that untrusted names, keys and error texts cannot
+//! control the user's terminal.
 
 use crate::go_text::escape_controls;
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::LazyLock;
 
-/// Replaces the standard macro in this crate, so that no message can be left unescaped.
+/// Replaces the standard `eprint!` in this crate, so that every message is escaped.
 macro_rules! eprint {
     ($($text:tt)*) => { $crate::terminal::write_error(&format!($($text)*)) };
 }
 
-/// Replaces the standard macro in this crate, like `eprint!`.
+/// Replaces the standard `eprintln!` in this crate, so that every message is escaped.
 macro_rules! eprintln {
     ($($text:tt)*) => { $crate::terminal::write_error(&(format!($($text)*) + "\n")) };
 }
@@ -24,13 +25,14 @@ pub fn write_error(text: &str) {
     let _ = std::io::stderr().write_all(escaped(text).as_bytes());
 }
 
-/// Whether standard output is a terminal. Scripts get etcdctl's output byte for byte.
-pub fn is_output() -> bool {
+/// Returns whether standard output is a terminal. If it is not, the output must match etcdctl's
+/// byte for byte.
+pub fn stdout_is_terminal() -> bool {
     static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
     *IS_TERMINAL
 }
 
-/// The text as it is for a script, and escaped for a terminal.
+/// Escapes `text` if standard output is a terminal, and otherwise returns it unchanged.
 pub fn for_output(text: String) -> String {
-    if is_output() { escaped(&text) } else { text }
+    if stdout_is_terminal() { escaped(&text) } else { text }
 }

@@ -1,7 +1,7 @@
-//! Reads the first document of a YAML file into a tree, within fixed limits of time and memory.
+//! Parses the first document of a YAML file into a tree, within fixed limits of time and memory.
 //!
-//! The dialect is etcd's: YAML 1.1 in UTF-8 or UTF-16, with merge keys, where the last of two equal
-//! keys counts. Scalars stay text, because their meaning depends on the setting.
+//! The dialect is etcd's: YAML 1.1 in UTF-8 or UTF-16, with merge keys. The last of duplicate keys
+//! wins. Scalars are kept as text, because their type depends on the setting.
 
 use base64::Engine as _;
 use libyaml_safer::{EventData, ScalarStyle};
@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use std::panic;
 use std::rc::Rc;
 
-/// etcd's sample file, with all its comments, has 4 kB.
+/// Maximum file size. For comparison, etcd's sample file is 4 kB, including its comments.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
 const DEPTH_MAX: usize = 100;
-/// Limits of the document with every alias expanded.
+/// `NODES_MAX` and `TEXT_BYTES_MAX` limit the document's size with every alias expanded.
 const NODES_MAX: usize = 50_000;
 const TEXT_BYTES_MAX: usize = 4 << 20;
-/// The YAML 1.2 parser can hold about 200 bytes for each byte of a flow collection.
+/// Maximum file size for the YAML 1.2 fallback. That parser can use about 200 bytes of memory per
+/// byte of a flow collection.
 const YAML_1_2_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -23,13 +24,13 @@ pub enum Node {
     Null,
     /// A scalar without quotes, which may be a number or a boolean.
     Plain(String),
-    /// A scalar that is a string whatever it looks like.
+    /// A scalar that is always a string, even if it looks like a number or a boolean.
     Text(String),
     List(Vec<Rc<Node>>),
     Map(BTreeMap<String, Rc<Node>>),
 }
 
-/// Returns `Node::Null` for a file without a document.
+/// Parses a YAML file. Returns `Node::Null` if the file has no document.
 pub fn parse(bytes: &[u8]) -> Result<Rc<Node>, String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("the file is larger than the limit of {FILE_BYTES_MAX} bytes"));
@@ -45,7 +46,7 @@ pub fn parse(bytes: &[u8]) -> Result<Rc<Node>, String> {
     outcome.map_err(|(Error::Syntax(why) | Error::Content(why))| why)
 }
 
-/// Decodes by the byte order mark, and removes it.
+/// Decodes UTF-8 or UTF-16, depending on the byte order mark, and removes the mark.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, odd) = bytes.as_chunks();
@@ -67,7 +68,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 
 enum Error {
     Syntax(String),
-    /// The syntax is valid, and another parser would not help.
+    /// The syntax is valid but the content is not, so the other parser need not be tried.
     Content(String),
 }
 
@@ -82,7 +83,8 @@ fn parse_1_1(text: &str) -> Result<Rc<Node>, Error> {
 }
 
 fn build_1_1(text: &str) -> Result<Rc<Node>, Error> {
-    // The parser needs a line break after a block scalar. It must not become part of the value.
+    // The parser needs a line break after a block scalar. If one has to be added, it is removed
+    // from the value again below.
     let is_last_line_open = !text.rsplit('\n').next().unwrap_or_default().trim().is_empty();
     let input = format!("{text}{}", if text.ends_with('\n') { "" } else { "\n" });
     let mut parser = libyaml_safer::Parser::new();
@@ -129,7 +131,7 @@ fn parse_1_2(text: &str) -> Result<Rc<Node>, Error> {
     }
 }
 
-/// A node, and what it would take with its aliases expanded.
+/// A node, with the size and depth that it would have with its aliases expanded.
 #[derive(Clone)]
 struct Measured {
     node: Rc<Node>,
@@ -142,11 +144,12 @@ struct Measured {
 struct Open {
     anchor: Option<String>,
     is_map: bool,
-    /// In a map, keys and values alternate.
+    /// The children read so far. In a map, keys and values alternate.
     children: Vec<Measured>,
 }
 
-/// Builds the tree without recursion. An alias shares its anchor's node, but counts in full.
+/// Builds the tree without recursion. An alias shares its anchor's node, but its full size counts
+/// towards the limits.
 #[derive(Default)]
 struct Builder {
     open: Vec<Open>,
@@ -257,7 +260,8 @@ impl Builder {
     }
 }
 
-/// As in etcd, a merge key overrides the keys above it, and the first of its maps has priority.
+/// Builds a map from alternating keys and values. As in etcd, a merge key overrides the keys before
+/// it, and the first of its maps takes priority.
 fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
     let mut map = BTreeMap::new();
     for [key, value] in children.as_chunks().0 {
@@ -280,7 +284,7 @@ fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
                 }
             }
             Node::Plain(key) | Node::Text(key) => drop(map.insert(key.clone(), value.clone())),
-            // No setting has such a key.
+            // A null, list or map as a key matches no setting, so store it under the empty key.
             _ => drop(map.insert(String::new(), value.clone())),
         }
     }

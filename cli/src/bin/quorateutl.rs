@@ -1,4 +1,5 @@
-//! The tool for data directories and backups as a binary of its own. `quorate utl` runs the same code.
+//! The tool for data directories and backups as a standalone binary. `quorate utl` runs the same
+//! code.
 
 fn main() -> std::process::ExitCode {
     quorate_cli::utl::run(std::env::args_os().collect::<Vec<_>>()).finish()

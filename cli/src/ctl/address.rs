@@ -1,4 +1,4 @@
-//! The spellings of an endpoint that etcd's client takes.
+//! Parses an endpoint in any of the forms that etcd's client accepts.
 
 use quorate::io::sockets::Place;
 use tonic::codegen::http::uri::Authority;
@@ -7,7 +7,7 @@ use tonic::codegen::http::uri::Authority;
 pub enum Scheme {
     Plain,
     Tls,
-    /// `host:port` and `unix:`, where the TLS flags decide.
+    /// The endpoint is `host:port` or `unix:`, so the TLS flags decide whether to use TLS.
     Unstated,
 }
 
@@ -16,7 +16,7 @@ pub struct Address {
     pub scheme: Scheme,
     /// The name that the server's certificate must have.
     pub server_name: String,
-    /// For the `:authority` and `Host` headers.
+    /// The value of the `:authority` and `Host` headers.
     pub authority: String,
 }
 
@@ -24,11 +24,11 @@ impl Address {
     /// Reads `host:port`, an HTTP URL (its user, path and query are ignored), `unix:path`,
     /// `unix://path` or `unix:///path`.
     pub fn parse(endpoint: &str) -> Result<Address, String> {
-        let wrong = |why: &str| Err(format!("endpoint {endpoint:?} {why}"));
+        let invalid = |why: &str| Err(format!("endpoint {endpoint:?} {why}"));
         if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
             let path = path.strip_prefix("//").unwrap_or(path);
             if path.is_empty() {
-                return wrong("has no socket path");
+                return invalid("has no socket path");
             }
             let authority = if path.parse::<Authority>().is_ok() { path } else { "localhost" };
             return Ok(Address {
@@ -44,7 +44,7 @@ impl Address {
                 let scheme = match scheme.to_ascii_lowercase().as_str() {
                     "http" => Scheme::Plain,
                     "https" => Scheme::Tls,
-                    _ => return wrong("has a scheme other than http, https, unix or unixs"),
+                    _ => return invalid("has a scheme other than http, https, unix or unixs"),
                 };
                 let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
                 (scheme, authority.rsplit('@').next().unwrap_or_default().replace("%25", "%"))
@@ -53,16 +53,16 @@ impl Address {
         let parts = host_and_port.rsplit_once(':');
         let parts = parts.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         let Some((host, port)) = parts else {
-            return wrong("does not have the form \"host:port\"");
+            return invalid("does not have the form \"host:port\"");
         };
         let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
             Some(inside) => inside,
-            None if host.contains(':') => return wrong("needs brackets around its IPv6 address"),
+            None if host.contains(':') => return invalid("needs brackets around its IPv6 address"),
             None if host.is_empty() => "localhost",
             None => host,
         };
         let bracketed = |it: &str| if it.contains(':') { format!("[{it}]") } else { it.into() };
-        // The zone of an IPv6 address has a meaning only on this machine.
+        // Strip the zone of an IPv6 address, which is meaningful only on this machine.
         let name = host.split('%').next().unwrap_or_default();
         Ok(Address {
             place: Place::Tcp(format!("{}:{port}", bracketed(host))),

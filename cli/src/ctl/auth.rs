@@ -1,8 +1,8 @@
-//! `auth`, `user` and `role`.
+//! The `auth`, `user` and `role` commands.
 
-use super::page::{Forms, Page};
+use super::page::{Renderings, Printer};
 use super::password::{self, Input};
-use super::{Asker, Ctl, Done, Failure, Typing, prefix_end};
+use super::{ClientChannel, Ctl, CommandResult, Failure, ByteArg, prefix_end};
 use crate::go_text;
 use clap::{ArgAction, Subcommand};
 use quorate::api::proto::authpb::permission::Type;
@@ -105,7 +105,7 @@ pub enum Role {
     GrantPermission {
         /// Role name, type of access (read, write or readwrite), key, and optional range end
         #[arg(value_name = "ROLE TYPE KEY [END]")]
-        args: Vec<Typing>,
+        args: Vec<ByteArg>,
         /// Apply to all keys with the prefix KEY
         #[arg(long)]
         prefix: bool,
@@ -117,7 +117,7 @@ pub enum Role {
     RevokePermission {
         /// Role name, key, and optional range end
         #[arg(value_name = "ROLE KEY [END]")]
-        args: Vec<Typing>,
+        args: Vec<ByteArg>,
         /// Apply to all keys with the prefix KEY
         #[arg(long)]
         prefix: bool,
@@ -135,14 +135,14 @@ fn two<'a>(args: &'a [String], usage: &str) -> Result<(&'a String, &'a String), 
 }
 
 impl Auth {
-    pub async fn run(self, ctl: &Ctl) -> Done {
+    pub async fn run(self, ctl: &Ctl) -> CommandResult {
         let mut client = ctl.auth().await?;
         match self {
             Auth::Status => {
                 let reply = client.auth_status(pb::AuthStatusRequest {}).await?.into_inner();
-                return ctl.print(&Forms::of(&reply, &|page| {
-                    page.line(format_args!("Authentication Status: {}", reply.enabled));
-                    page.line(format_args!("AuthRevision: {}", reply.auth_revision));
+                return ctl.print(&Renderings::of(&reply, &|out| {
+                    out.line(format_args!("Authentication Status: {}", reply.enabled));
+                    out.line(format_args!("AuthRevision: {}", reply.auth_revision));
                 }));
             }
             Auth::Disable => {
@@ -158,15 +158,15 @@ impl Auth {
     }
 }
 
-/// Switches users on, with a root user who may do everything.
-pub async fn enable(client: &mut AuthClient<Asker>) -> Done {
+/// Enables authentication. If the root user lacks the root role, grants that role first.
+pub async fn enable(client: &mut AuthClient<ClientChannel>) -> CommandResult {
     let enabled = client.auth_enable(pb::AuthEnableRequest {}).await;
     if let Err(status) = enabled {
         if !status.message().contains("root user does not have root role") {
             return Err(status.into());
         }
         let [user, role, name] = ["root"; 3].map(str::to_string);
-        // It may be there, and only not be given to root.
+        // Ignore the error, because the role may already exist without being granted to root.
         let _ = client.role_add(pb::AuthRoleAddRequest { name }).await;
         client.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
         client.auth_enable(pb::AuthEnableRequest {}).await?;
@@ -174,7 +174,8 @@ pub async fn enable(client: &mut AuthClient<Asker>) -> Done {
     Ok(())
 }
 
-/// Asked for twice, or one line of standard input without a prompt.
+/// Prompts twice for a new password. If not `interactive`, reads one line from standard input
+/// instead.
 fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
     if !interactive {
         let mut line = String::new();
@@ -196,7 +197,7 @@ fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
 }
 
 impl User {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         match self {
             User::Add { args, interactive, new_user_password, no_password } => {
                 let typed = one(args, "user add command requires user name as its argument")?;
@@ -218,13 +219,13 @@ impl User {
                     hashed_password,
                 };
                 let reply = ctl.auth().await?.user_add(request).await?.into_inner();
-                ctl.told(&reply, format_args!("User {name} created"))
+                ctl.print_ack(&reply, format_args!("User {name} created"))
             }
             User::Delete { args } => {
                 let name = one(args, "user delete command requires user name as its argument")?;
                 let request = pb::AuthUserDeleteRequest { name: name.clone() };
                 let reply = ctl.auth().await?.user_delete(request).await?.into_inner();
-                ctl.told(&reply, format_args!("User {name} deleted"))
+                ctl.print_ack(&reply, format_args!("User {name} deleted"))
             }
             User::Get { args, detail } => {
                 let name = one(args, "user get command requires user name as its argument")?;
@@ -232,10 +233,10 @@ impl User {
                 let request = pb::AuthUserGetRequest { name: name.clone() };
                 let reply = client.user_get(request).await?.into_inner();
                 if !detail {
-                    return ctl.print(&Forms::of(&reply, &|page| {
+                    return ctl.print(&Renderings::of(&reply, &|out| {
                         let roles: String =
                             reply.roles.iter().map(|role| format!(" {role}")).collect();
-                        page.line(format_args!("User: {name}\nRoles:{roles}"));
+                        out.line(format_args!("User: {name}\nRoles:{roles}"));
                     }));
                 }
                 say!("User: {name}");
@@ -248,8 +249,8 @@ impl User {
             User::List => {
                 let reply = ctl.auth().await?.user_list(pb::AuthUserListRequest {}).await?;
                 let reply = reply.into_inner();
-                ctl.print(&Forms::of(&reply, &|page| {
-                    reply.users.iter().for_each(|user| page.line(format_args!("{user}")));
+                ctl.print(&Renderings::of(&reply, &|out| {
+                    reply.users.iter().for_each(|user| out.line(format_args!("{user}")));
                 }))
             }
             User::Passwd { args, interactive } => {
@@ -260,7 +261,7 @@ impl User {
                     hashed_password: String::new(),
                 };
                 let reply = ctl.auth().await?.user_change_password(request).await?.into_inner();
-                ctl.told(&reply, format_args!("Password updated"))
+                ctl.print_ack(&reply, format_args!("Password updated"))
             }
             User::GrantRole { args } => {
                 let usage = "user grant command requires user name and role name as its argument";
@@ -268,7 +269,7 @@ impl User {
                 let request =
                     pb::AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
                 let reply = ctl.auth().await?.user_grant_role(request).await?.into_inner();
-                ctl.told(&reply, format_args!("Role {role} is granted to user {user}"))
+                ctl.print_ack(&reply, format_args!("Role {role} is granted to user {user}"))
             }
             User::RevokeRole { args } => {
                 let usage = "user revoke-role requires user name and role name as its argument";
@@ -276,26 +277,26 @@ impl User {
                 let request =
                     pb::AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
                 let reply = ctl.auth().await?.user_revoke_role(request).await?.into_inner();
-                ctl.told(&reply, format_args!("Role {role} is revoked from user {user}"))
+                ctl.print_ack(&reply, format_args!("Role {role} is revoked from user {user}"))
             }
         }
     }
 }
 
 impl Role {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         match self {
             Role::Add { args } => {
                 let name = one(args, "role add command requires role name as its argument")?;
                 let request = pb::AuthRoleAddRequest { name: name.clone() };
                 let reply = ctl.auth().await?.role_add(request).await?.into_inner();
-                ctl.told(&reply, format_args!("Role {name} created"))
+                ctl.print_ack(&reply, format_args!("Role {name} created"))
             }
             Role::Delete { args } => {
                 let role = one(args, "role delete command requires role name as its argument")?;
                 let request = pb::AuthRoleDeleteRequest { role: role.clone() };
                 let reply = ctl.auth().await?.role_delete(request).await?.into_inner();
-                ctl.told(&reply, format_args!("Role {role} deleted"))
+                ctl.print_ack(&reply, format_args!("Role {role} deleted"))
             }
             Role::Get { args } => {
                 let role = one(args, "role get command requires role name as its argument")?;
@@ -304,16 +305,16 @@ impl Role {
             Role::List => {
                 let reply = ctl.auth().await?.role_list(pb::AuthRoleListRequest {}).await?;
                 let reply = reply.into_inner();
-                ctl.print(&Forms {
-                    fields: Some(&|page| {
-                        page.header(&reply.header);
+                ctl.print(&Renderings {
+                    fields: Some(&|out| {
+                        out.header(&reply.header);
                         let quoted =
                             |role: &String| format!(" {}", go_text::quote(role.as_bytes()));
                         let roles: String = reply.roles.iter().map(quoted).collect();
-                        page.line(format_args!("\"Roles\" :{roles}"));
+                        out.line(format_args!("\"Roles\" :{roles}"));
                     }),
-                    ..Forms::of(&reply, &|page| {
-                        reply.roles.iter().for_each(|role| page.line(format_args!("{role}")));
+                    ..Renderings::of(&reply, &|out| {
+                        reply.roles.iter().for_each(|role| out.line(format_args!("{role}")));
                     })
                 })
             }
@@ -333,7 +334,7 @@ impl Role {
                 let perm = Some(Permission { perm_type, key, range_end });
                 let request = pb::AuthRoleGrantPermissionRequest { name: role.to_string(), perm };
                 let reply = ctl.auth().await?.role_grant_permission(request).await?.into_inner();
-                ctl.told(&reply, format_args!("Role {role} updated"))
+                ctl.print_ack(&reply, format_args!("Role {role} updated"))
             }
             Role::RevokePermission { args, prefix, from_key } => {
                 let [role, range @ ..] = &args[..] else { return Err(revoke_usage()) };
@@ -353,7 +354,7 @@ impl Role {
                     [0] => format!("range [{key}, <open ended>"),
                     end => format!("range [{key}, {})", String::from_utf8_lossy(end)),
                 };
-                ctl.told(&reply, format_args!("Permission of {what} is revoked from role {role}"))
+                ctl.print_ack(&reply, format_args!("Permission of {what} is revoked from role {role}"))
             }
         }
     }
@@ -370,14 +371,14 @@ fn revoke_usage() -> Failure {
     )
 }
 
-/// A permission's range; its end is empty for one key.
-fn permitted(args: &[Typing], prefix: bool, from_key: bool) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+/// Returns the key and range end of a permission. The range end is empty for a single key.
+fn permitted(args: &[ByteArg], prefix: bool, from_key: bool) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     if prefix && from_key {
         return Err(Failure::usage("--from-key and --prefix flags are mutually exclusive"));
     }
     let key = args[0].0.clone();
     let end = match args.get(1) {
-        // No key is empty: from the first that there can be.
+        // Keys cannot be empty, so start at the smallest possible key.
         _ if key.is_empty() => {
             return Ok((vec![0], if prefix || from_key { vec![0] } else { Vec::new() }));
         }
@@ -395,10 +396,10 @@ fn permitted(args: &[Typing], prefix: bool, from_key: bool) -> Result<(Vec<u8>, 
     Ok((key, end))
 }
 
-async fn get_role(ctl: &Ctl, client: &mut AuthClient<Asker>, role: &str) -> Done {
+async fn get_role(ctl: &Ctl, client: &mut AuthClient<ClientChannel>, role: &str) -> CommandResult {
     let request = pb::AuthRoleGetRequest { role: role.to_string() };
     let reply = client.role_get(request).await?.into_inner();
-    let granted = |page: &mut Page, kinds: [Type; 2]| {
+    let granted = |out: &mut Printer, kinds: [Type; 2]| {
         for perm in &reply.perm {
             if !kinds.map(|kind| kind as i32).contains(&perm.perm_type) {
                 continue;
@@ -408,31 +409,31 @@ async fn get_role(ctl: &Ctl, client: &mut AuthClient<Asker>, role: &str) -> Done
             let is_prefix = !key.is_empty() && prefix_end(&perm.key)[..] == perm.range_end[..];
             let prefix = if is_prefix { format!(" (prefix {key})") } else { String::new() };
             match end.as_ref() {
-                "" => page.line(format_args!("\t{key}")),
-                "\0" => page.line(format_args!("\t[{key}, <open ended>{prefix}")),
-                end => page.line(format_args!("\t[{key}, {end}){prefix}")),
+                "" => out.line(format_args!("\t{key}")),
+                "\0" => out.line(format_args!("\t[{key}, <open ended>{prefix}")),
+                end => out.line(format_args!("\t[{key}, {end}){prefix}")),
             }
         }
     };
-    // Root may do everything without being granted it.
+    // The root role has full access without any explicit permission.
     let is_all = role == "root" && reply.perm.is_empty();
-    ctl.print(&Forms {
-        fields: Some(&|page| {
-            page.header(&reply.header);
+    ctl.print(&Renderings {
+        fields: Some(&|out| {
+            out.header(&reply.header);
             for perm in &reply.perm {
                 let kind = Type::try_from(perm.perm_type).unwrap_or_default();
-                page.line(format_args!("\"PermType\" :  {}", kind.as_str_name()));
-                page.quoted("Key", &perm.key);
-                page.quoted("RangeEnd", &perm.range_end);
+                out.line(format_args!("\"PermType\" :  {}", kind.as_str_name()));
+                out.quoted("Key", &perm.key);
+                out.quoted("RangeEnd", &perm.range_end);
             }
         }),
-        ..Forms::of(&reply, &|page| {
-            page.line(format_args!("Role {role}"));
+        ..Renderings::of(&reply, &|out| {
+            out.line(format_args!("Role {role}"));
             for (what, kind) in [("Read", Type::Read), ("Write", Type::Write)] {
-                page.line(format_args!("KV {what}:"));
+                out.line(format_args!("KV {what}:"));
                 match is_all {
-                    true => page.line(format_args!("\t[, <open ended>")),
-                    false => granted(page, [kind, Type::Readwrite]),
+                    true => out.line(format_args!("\t[, <open ended>")),
+                    false => granted(out, [kind, Type::Readwrite]),
                 }
             }
         })
@@ -440,7 +441,7 @@ async fn get_role(ctl: &Ctl, client: &mut AuthClient<Asker>, role: &str) -> Done
 }
 
 impl Ctl {
-    pub async fn auth(&self) -> Result<AuthClient<Asker>, Failure> {
+    pub async fn auth(&self) -> Result<AuthClient<ClientChannel>, Failure> {
         Ok(AuthClient::new(self.member().await?))
     }
 }

@@ -1,6 +1,6 @@
-//! `check perf` and `check datascale`: whether a cluster can bear a load, by putting it on it.
+//! The `check perf` and `check datascale` commands, which load-test a cluster.
 
-use super::{Ctl, Done, Failure, INVALID_INPUT, UNSUPPORTED, keys};
+use super::{Ctl, CommandResult, Failure, INVALID_INPUT, UNSUPPORTED, keys};
 use crate::go_text;
 use crate::progress::Progress;
 use clap::{Args, Subcommand};
@@ -42,12 +42,13 @@ pub struct Load<const WHAT: char> {
 
 const PERF_TIME: Duration = Duration::from_secs(60);
 
-/// Clients, and writes a second or in all.
+/// For each `--load` size, the number of clients and the writes per second. `DATASCALE` has the
+/// total number of writes instead of a rate.
 const PERF: [(usize, u64); 4] = [(50, 150), (200, 1_000), (500, 8_000), (1_000, 15_000)];
 const DATASCALE: [(usize, u64); 4] =
     [(50, 10_000), (200, 100_000), (500, 1_000_000), (1_000, 3_000_000)];
 
-/// How long writes took, in seconds, and what went wrong how often.
+/// The latencies of the successful writes, in seconds, and the number of times each error occurred.
 #[derive(Default)]
 struct Report {
     took: Vec<f64>,
@@ -55,7 +56,7 @@ struct Report {
 }
 
 impl Check {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         match self {
             Check::Perf(load) => load.perf(ctl).await,
             Check::Datascale(load) => load.datascale(ctl).await,
@@ -81,7 +82,7 @@ impl<const WHAT: char> Load<WHAT> {
         keys::range(&[self.prefix.clone().into()], true, false)
     }
 
-    async fn must_be_empty(&self, ctl: &Ctl) -> Done {
+    async fn must_be_empty(&self, ctl: &Ctl) -> CommandResult {
         let (key, range_end) = self.range()?;
         let request = pb::RangeRequest { key, range_end, limit: 1, ..Default::default() };
         match ctl.kv().await?.range(request).await?.into_inner().kvs.is_empty() {
@@ -97,26 +98,27 @@ impl<const WHAT: char> Load<WHAT> {
         }
     }
 
-    /// Puts by so many clients, as often as `tickets` come.
+    /// Runs `clients` concurrent clients, which together make one put for each number received from
+    /// `key_numbers`.
     async fn write(
         &self,
         ctl: &Ctl,
         clients: usize,
         value_bytes: usize,
         key_bytes: usize,
-        tickets: mpsc::Receiver<u64>,
+        key_numbers: mpsc::Receiver<u64>,
     ) -> Result<Report, Failure> {
-        let tickets = Arc::new(Mutex::new(tickets));
+        let key_numbers = Arc::new(Mutex::new(key_numbers));
         let mut running = JoinSet::new();
         for _ in 0..clients {
             let mut client = KvClient::new(ctl.member().await?);
-            let (tickets, prefix) = (tickets.clone(), self.prefix.clone());
+            let (key_numbers, prefix) = (key_numbers.clone(), self.prefix.clone());
             running.spawn(async move {
                 let mut report = Report::default();
                 loop {
-                    let Some(ticket) = tickets.lock().await.recv().await else { return report };
-                    // Spread over the key space as hashes are.
-                    let name = ticket.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                    let Some(key_number) = key_numbers.lock().await.recv().await else { return report };
+                    // Hash the number, so that the keys are spread evenly.
+                    let name = key_number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
                     let key = format!("{prefix}{name:0key_bytes$x}");
                     let value = vec![b'v'; value_bytes];
                     let request = pb::PutRequest {
@@ -141,17 +143,17 @@ impl<const WHAT: char> Load<WHAT> {
         Ok(all)
     }
 
-    async fn perf(&self, ctl: &Ctl) -> Done {
+    async fn perf(&self, ctl: &Ctl) -> CommandResult {
         let (clients, rate) = self.size(&PERF)?;
         self.must_be_empty(ctl).await?;
-        let (give, tickets) = mpsc::channel(clients);
+        let (sender, key_numbers) = mpsc::channel(clients);
         let begun = Instant::now();
         let feed = async move {
             let mut progress = Progress::of_steps("check perf", PERF_TIME.as_secs());
             let mut pace = tokio::time::interval(Duration::from_secs(1) / rate as u32);
-            let (mut ticket, mut seconds) = (0, 0);
-            while begun.elapsed() < PERF_TIME && give.send(ticket).await.is_ok() {
-                ticket += 1;
+            let (mut key_number, mut seconds) = (0, 0);
+            while begun.elapsed() < PERF_TIME && sender.send(key_number).await.is_ok() {
+                key_number += 1;
                 let now = begun.elapsed().as_secs();
                 progress.add(now - seconds);
                 seconds = now;
@@ -159,17 +161,17 @@ impl<const WHAT: char> Load<WHAT> {
             }
         };
         tokio::spawn(feed);
-        let report = self.write(ctl, clients, 1024, 256, tickets).await?;
+        let report = self.write(ctl, clients, 1024, 256, key_numbers).await?;
         let seconds = begun.elapsed().as_secs_f64();
         let count = report.took.len() as f64;
         let mean = report.took.iter().sum::<f64>() / count.max(1.0);
         let squares = report.took.iter().map(|took| (took - mean).powi(2)).sum::<f64>();
         let deviation = (squares / count.max(1.0)).sqrt();
         let slowest = report.took.iter().copied().fold(0.0, f64::max);
-        let a_second = count / seconds;
-        let writes = a_second as u64 + 1;
+        let per_second = count / seconds;
+        let writes = per_second as u64 + 1;
         let verdicts = [
-            match a_second / rate as f64 > 0.9 {
+            match per_second / rate as f64 > 0.9 {
                 true => Ok(format!("PASS: Throughput is {writes} writes/s")),
                 false => Err(format!("FAIL: Throughput too low: {writes} writes/s")),
             },
@@ -192,7 +194,7 @@ impl<const WHAT: char> Load<WHAT> {
         if is_good { Ok(()) } else { Err(Failure::silent(1)) }
     }
 
-    async fn datascale(&self, ctl: &Ctl) -> Done {
+    async fn datascale(&self, ctl: &Ctl) -> CommandResult {
         let (clients, keys) = self.size(&DATASCALE)?;
         self.must_be_empty(ctl).await?;
         let before = resident_bytes(ctl, "before").await?;
@@ -200,18 +202,18 @@ impl<const WHAT: char> Load<WHAT> {
             "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \
              {clients} concurrent clients]."
         );
-        let (give, tickets) = mpsc::channel(clients);
+        let (sender, key_numbers) = mpsc::channel(clients);
         let feed = async move {
             let mut progress = Progress::of_steps("check datascale", keys);
-            for ticket in 0..keys {
-                if give.send(ticket).await.is_err() {
+            for key_number in 0..keys {
+                if sender.send(key_number).await.is_err() {
                     break;
                 }
                 progress.add(1);
             }
         };
         tokio::spawn(feed);
-        let report = self.write(ctl, clients, 512, 512, tickets).await?;
+        let report = self.write(ctl, clients, 512, 512, key_numbers).await?;
         let after = resident_bytes(ctl, "after").await?;
         let is_good = report.has_no_errors()?;
         if is_good {
@@ -222,8 +224,9 @@ impl<const WHAT: char> Load<WHAT> {
         if is_good { Ok(()) } else { Err(Failure::silent(1)) }
     }
 
-    async fn clean_up(&self, ctl: &Ctl) -> Done {
-        // Millions of keys take longer than a command may.
+    async fn clean_up(&self, ctl: &Ctl) -> CommandResult {
+        // Use a connection without a timeout, because deleting millions of keys takes longer than
+        // `--command-timeout`.
         let mut client = KvClient::new(ctl.connection.any_stream().await?);
         let (key, range_end) = self.range()?;
         let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
@@ -235,7 +238,7 @@ impl<const WHAT: char> Load<WHAT> {
             say!("Compacted with revision {revision}");
         }
         if self.auto_defrag {
-            for endpoint in ctl.connection.all().await? {
+            for endpoint in ctl.connection.resolve_endpoints().await? {
                 let quoted = go_text::quote(endpoint.as_bytes());
                 say!("Defragmenting {quoted}");
                 let member = ctl.connection.stream_channel(&endpoint).await?;
@@ -248,7 +251,7 @@ impl<const WHAT: char> Load<WHAT> {
 }
 
 impl Report {
-    /// Says which there were.
+    /// Prints the errors, and returns true if there were none.
     fn has_no_errors(&self) -> Result<bool, Failure> {
         if !self.errors.is_empty() {
             say!("FAIL: too many errors");
@@ -260,10 +263,10 @@ impl Report {
     }
 }
 
-/// Of the first endpoint's process, by its metrics.
+/// Reads the resident memory of the first endpoint's process from its `/metrics`.
 async fn resident_bytes(ctl: &Ctl, when: &str) -> Result<f64, Failure> {
-    let endpoints = ctl.connection.all().await?;
-    let metrics = ctl.connection.page(&endpoints[0], "/metrics").await.unwrap_or_default();
+    let endpoints = ctl.connection.resolve_endpoints().await?;
+    let metrics = ctl.connection.http_get(&endpoints[0], "/metrics").await.unwrap_or_default();
     let line = metrics.lines().find_map(|l| l.strip_prefix("process_resident_memory_bytes "));
     if let Some(bytes) = line.and_then(|number| number.trim().parse().ok()) {
         return Ok(bytes);

@@ -1,4 +1,4 @@
-//! How the client gets through to a member: with certificates where the endpoint wants them.
+//! The client's connection to a member: the connection flags, dialing, TLS and authentication.
 
 use super::address::{Address, Scheme};
 use super::password::{self, Input};
@@ -35,15 +35,16 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Request, Uri};
 use tonic::transport::{Channel, Endpoint};
 
-/// Of a page; metrics of many keyspaces are long.
+/// Maximum size of an HTTP response. `/metrics` is large when there are many keyspaces.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
-/// etcd closes a silent connection that is pinged more often than every 5 s. gRPC's Go client has this minimum too.
+/// Minimum interval between pings, as in gRPC's Go client. etcd closes an idle connection that is
+/// pinged more often than every 5 s.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
-/// What gRPC's Go client uses for a `--keepalive-timeout` of 0.
+/// The timeout that gRPC's Go client uses for a `--keepalive-timeout` of 0.
 const KEEPALIVE_TIMEOUT_UNSET: Duration = Duration::from_secs(20);
-/// Between two attempts to reach a member that does not answer yet.
-pub const RETRY: Duration = Duration::from_millis(200);
+/// Delay between attempts to reach a member that does not respond.
+pub const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
@@ -118,7 +119,7 @@ pub struct Connection {
 }
 
 impl Default for Connection {
-    /// As if nothing was typed, whatever the environment says.
+    /// Returns the flags' defaults, with no endpoints, and ignores the environment.
     fn default() -> Connection {
         Connection {
             endpoints: Vec::new(),
@@ -144,7 +145,7 @@ impl Default for Connection {
     }
 }
 
-/// What is not to be seen where a connection is printed.
+/// A credential that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 
@@ -160,13 +161,14 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// etcdctl reads the list as CSV, and trims each element.
+/// Trims whitespace and quotes from one endpoint, because etcdctl parses the list as CSV.
 fn endpoint(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(text.trim().trim_matches('"').to_string())
 }
 
+/// Parses a duration in Go's syntax, or a bare number of seconds.
 pub fn time(text: &str) -> Result<Duration, String> {
-    // More could not be added to the clock.
+    // The seconds are limited to `u32`, because a larger value could overflow an `Instant`.
     let seconds = text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
     let time = seconds.or_else(|| nanos_or_zero(text).map(Duration::from_nanos));
     time.ok_or_else(|| "expected a duration such as 5s, 1m or 500ms".to_string())
@@ -178,15 +180,15 @@ pub fn timeout(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// A connection on which every request says who asks, and in which keyspace.
+/// A gRPC channel that adds the auth token and the keyspace name to every request.
 #[derive(Clone)]
-pub struct Asker {
+pub struct ClientChannel {
     channel: Channel,
     token: Option<HeaderValue>,
     keyspace: Option<HeaderValue>,
 }
 
-impl Service<Request<Body>> for Asker {
+impl Service<Request<Body>> for ClientChannel {
     type Response = <Channel as Service<Request<Body>>>::Response;
     type Error = <Channel as Service<Request<Body>>>::Error;
     type Future = BoxFuture<Self::Response, Self::Error>;
@@ -201,27 +203,29 @@ impl Service<Request<Body>> for Asker {
         if let Some(keyspace) = &self.keyspace {
             request.headers_mut().insert(KEYSPACE_HEADER, keyspace.clone());
         }
-        let is_list = request.uri().path().ends_with("KV/Range");
+        let is_range = request.uri().path().ends_with("KV/Range");
         let answer = self.channel.call(request);
-        let shown = move |body| match is_list {
-            true => Body::new(List { body, progress: None }),
+        let shown = move |body| match is_range {
+            true => Body::new(RangeBody { body, progress: None }),
             false => body,
         };
         Box::pin(async move { Ok(answer.await?.map(shown)) })
     }
 }
 
-/// A shorter list is not worth a thread that tells of it.
-const LONG_LIST_BYTES: u64 = 1 << 20;
+/// Minimum size of a Range response for which a progress thread is started.
+const LARGE_RANGE_BYTES: u64 = 1 << 20;
 
-/// An answer that may take long to come. Its first five bytes say how long it is.
-struct List {
+/// The body of a Range response, which shows the download's progress. The total size comes from the
+/// 5-byte gRPC message header.
+struct RangeBody {
     body: Body,
-    /// Decided with the first frame.
+    /// `None` until the first frame arrives, and `Some(None)` if the response is too small to show
+    /// progress.
     progress: Option<Option<Progress>>,
 }
 
-impl http_body::Body for List {
+impl http_body::Body for RangeBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -235,7 +239,7 @@ impl http_body::Body for List {
         {
             let begin = || {
                 let total = 5 + u64::from(u32::from_be_bytes(*data.get(1..)?.first_chunk()?));
-                (total >= LONG_LIST_BYTES).then(|| Progress::of_bytes("get", total))
+                (total >= LARGE_RANGE_BYTES).then(|| Progress::of_bytes("get", total))
             };
             self.progress
                 .get_or_insert_with(begin)
@@ -247,8 +251,9 @@ impl http_body::Body for List {
 }
 
 impl Connection {
-    /// All members that are named, by flag or by DNS.
-    pub async fn all(&self) -> Result<Vec<String>, Failure> {
+    /// Returns the endpoints from DNS if `--discovery-srv` is set, and otherwise from
+    /// `--endpoints`.
+    pub async fn resolve_endpoints(&self) -> Result<Vec<String>, Failure> {
         let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
         let service = self.discovery_srv_name.as_deref().unwrap_or("");
         let mut found = discovery::servers("etcd-client", domain, service).await?;
@@ -256,7 +261,7 @@ impl Connection {
         Ok(found.iter().map(ToString::to_string).collect())
     }
 
-    /// Asks for a password that was not given.
+    /// Prompts for the password if `--user` is set without a password or a JWT.
     pub fn ask_password(&mut self, prompt: &str, input: Input) -> Result<(), Failure> {
         let Some(Secret(user)) = &self.user else { return Ok(()) };
         if user.contains(':') {
@@ -267,126 +272,132 @@ impl Connection {
         Ok(())
     }
 
-    /// One member, for answers that come within the command's time.
-    pub async fn channel(&self, endpoint: &str) -> Result<Asker, Failure> {
-        self.first_of(&[endpoint.to_string()], Some(self.command_timeout)).await
+    /// Connects to `endpoint`. Requests on the channel time out after `--command-timeout`.
+    pub async fn channel(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
+        self.connect_first(&[endpoint.to_string()], Some(self.command_timeout)).await
     }
 
-    /// The same with one attempt: for who wants to know how things are now.
-    pub async fn channel_now(&self, endpoint: &str) -> Result<Asker, Failure> {
-        self.first_until(&[endpoint.to_string()], Some(self.command_timeout), Instant::now()).await
+    /// Like `channel`, but makes only one connection attempt, for callers that report a member's
+    /// current state.
+    pub async fn channel_without_retry(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
+        self.connect_first_until(&[endpoint.to_string()], Some(self.command_timeout), Instant::now()).await
     }
 
-    /// Some member, for answers that come within the command's time.
-    pub async fn any(&self) -> Result<Asker, Failure> {
-        self.first_of(&self.all().await?, Some(self.command_timeout)).await
+    /// Connects to any endpoint. Requests on the channel time out after `--command-timeout`.
+    pub async fn any(&self) -> Result<ClientChannel, Failure> {
+        self.connect_first(&self.resolve_endpoints().await?, Some(self.command_timeout)).await
     }
 
-    /// Some member, for answers that go on or take long: watches, locks.
-    pub async fn any_stream(&self) -> Result<Asker, Failure> {
-        self.first_of(&self.all().await?, None).await
+    /// Connects to any endpoint, without a request timeout. Used for streams and long calls, such
+    /// as watches and locks.
+    pub async fn any_stream(&self) -> Result<ClientChannel, Failure> {
+        self.connect_first(&self.resolve_endpoints().await?, None).await
     }
 
-    /// One member, for answers that go on or take long: snapshots.
-    pub async fn stream_channel(&self, endpoint: &str) -> Result<Asker, Failure> {
-        self.first_of(&[endpoint.to_string()], None).await
+    /// Connects to `endpoint`, without a request timeout. Used for streams and long calls, such as
+    /// snapshots.
+    pub async fn stream_channel(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
+        self.connect_first(&[endpoint.to_string()], None).await
     }
 
-    /// Whoever answers first. Goes on asking until the command's time is over: members that have just been
-    /// started take a moment.
-    async fn first_of(
+    /// Dials all `endpoints` concurrently and uses the first that connects. Retries until
+    /// `--command-timeout` expires, because a member that has just started needs a moment.
+    async fn connect_first(
         &self,
         endpoints: &[String],
-        answers_within: Option<Duration>,
-    ) -> Result<Asker, Failure> {
-        self.first_until(endpoints, answers_within, Instant::now() + self.command_timeout).await
+        request_timeout: Option<Duration>,
+    ) -> Result<ClientChannel, Failure> {
+        self.connect_first_until(endpoints, request_timeout, Instant::now() + self.command_timeout).await
     }
 
-    async fn first_until(
+    async fn connect_first_until(
         &self,
         endpoints: &[String],
-        answers_within: Option<Duration>,
+        request_timeout: Option<Duration>,
         until: Instant,
-    ) -> Result<Asker, Failure> {
-        if answers_within == Some(Duration::ZERO) {
+    ) -> Result<ClientChannel, Failure> {
+        if request_timeout == Some(Duration::ZERO) {
             return Err("context deadline exceeded (--command-timeout is 0)".to_string().into());
         }
-        // As in etcdctl, a malformed endpoint does not keep the others from being used.
+        // As in etcdctl, a malformed endpoint is skipped if there is a valid one.
         let is_valid = |endpoint: &&String| Address::parse(endpoint).is_ok();
         let has_valid = endpoints.iter().any(|endpoint| is_valid(&endpoint));
         loop {
             let mut attempts = JoinSet::new();
             for endpoint in endpoints.iter().filter(|it| !has_valid || is_valid(it)) {
                 let (place, connect) = self.dialer(endpoint, Port::Clients)?;
-                let place = answers_within.into_iter().fold(place, Endpoint::timeout);
+                let place = request_timeout.into_iter().fold(place, Endpoint::timeout);
                 attempts.spawn(async move { place.connect_with_connector(connect).await });
             }
             let mut why = "no endpoint is given".to_string();
             while let Some(attempt) = attempts.join_next().await {
                 match attempt.map_err(|error| error.to_string())? {
-                    Ok(channel) => return self.signed_in(channel).await,
-                    Err(error) => why = reason(&error),
+                    Ok(channel) => return self.authenticate_channel(channel).await,
+                    Err(error) => why = root_cause(&error),
                 }
             }
-            if Instant::now() + RETRY >= until || endpoints.is_empty() {
+            if Instant::now() + RETRY_DELAY >= until || endpoints.is_empty() {
                 return Err(format!("context deadline exceeded ({why})").into());
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn signed_in(&self, channel: Channel) -> Result<Asker, Failure> {
+    /// Wraps `channel` for the selected keyspace, and authenticates if credentials were given.
+    async fn authenticate_channel(&self, channel: Channel) -> Result<ClientChannel, Failure> {
         let value = |text: &str| HeaderValue::from_str(text).map_err(|error| error.to_string());
         let keyspace = self.keyspace.as_deref().map(value).transpose()?;
-        let asker = Asker { channel, token: None, keyspace };
-        self.check_keyspaces_exist(&asker).await?;
-        let token = |text: &str| Ok(Asker { token: Some(value(text)?), ..asker.clone() });
+        let client_channel = ClientChannel { channel, token: None, keyspace };
+        self.check_keyspaces_exist(&client_channel).await?;
+        let token = |text: &str| Ok(ClientChannel { token: Some(value(text)?), ..client_channel.clone() });
         if let Some(Secret(signed)) = &self.auth_jwt_token {
             return token(signed);
         }
-        let Some(Secret(user)) = &self.user else { return Ok(asker) };
+        let Some(Secret(user)) = &self.user else { return Ok(client_channel) };
         let (name, password) = match (&self.password, user.split_once(':')) {
             (Some(Secret(password)), _) => (user.clone(), password.clone()),
             (None, Some((name, password))) => (name.to_string(), password.to_string()),
             (None, None) => (user.clone(), String::new()),
         };
-        let asked = pb::AuthenticateRequest { name, password };
-        match AuthClient::new(asker.clone()).authenticate(asked).await {
-            Ok(told) => token(&told.into_inner().token),
-            // Users do not count yet.
-            Err(status) if status.message().contains("authentication is not enabled") => Ok(asker),
+        let request = pb::AuthenticateRequest { name, password };
+        match AuthClient::new(client_channel.clone()).authenticate(request).await {
+            Ok(response) => token(&response.into_inner().token),
+            // Credentials are ignored while auth is disabled.
+            Err(status) if status.message().contains("authentication is not enabled") => Ok(client_channel),
             Err(status) => Err(Failure::new(BAD_CONNECTION, text(status))),
         }
     }
 
-    /// etcd ignores the header that names a keyspace, and would use its only one.
-    async fn check_keyspaces_exist(&self, asker: &Asker) -> Result<(), Failure> {
+    /// Fails if a named keyspace is selected but the server does not support keyspaces. etcd would
+    /// ignore the keyspace header and silently use its only keyspace.
+    async fn check_keyspaces_exist(&self, client_channel: &ClientChannel) -> Result<(), Failure> {
         let name =
             self.keyspace.as_ref().filter(|name| !["", DEFAULT_KEYSPACE].contains(&&name[..]));
         let Some(name) = name else { return Ok(()) };
-        // Quorate refuses this at once within a named keyspace, but it knows the method.
-        let mut client = KeyspacesClient::new(asker.clone());
-        let asked = client.list(KeyspaceListRequest { name: name.clone() });
-        match tokio::time::timeout(self.wait_limit(), asked).await {
+        // Quorate rejects this RPC immediately inside a named keyspace, but not with
+        // `Unimplemented`.
+        let mut client = KeyspacesClient::new(client_channel.clone());
+        let list_call = client.list(KeyspaceListRequest { name: name.clone() });
+        match tokio::time::timeout(self.wait_limit(), list_call).await {
             Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(format!(
                 "--keyspace={name}: the server has no keyspaces because it is not Quorate; remove \
                  the flag and unset QUORATE_KEYSPACE"
             )
             .into()),
-            // The connection failed, so the server is still unknown.
+            // A transport error does not reveal whether the server is Quorate.
             Ok(Err(status)) if std::error::Error::source(&status).is_some() => Err(status.into()),
             Ok(_) => Ok(()),
             Err(_) => Err("context deadline exceeded".to_string().into()),
         }
     }
 
-    /// The longer of the two timeouts, or no limit if both are 0.
+    /// Returns the longer of the command timeout and the dial timeout, or no limit if both are 0.
     fn wait_limit(&self) -> Duration {
         let limit = self.command_timeout.max(self.dial_timeout);
         if limit.is_zero() { Duration::MAX } else { limit }
     }
 
-    /// How to get to an endpoint.
+    /// Builds the tonic endpoint and the connector for `endpoint`.
     fn dialer(&self, endpoint: &str, port: Port) -> Result<(Endpoint, Connect), Failure> {
         let Address { place, scheme, server_name, authority } = Address::parse(endpoint)?;
         let asks_for_tls =
@@ -396,26 +407,27 @@ impl Connection {
             stated => stated == Scheme::Tls,
         };
         let side = is_tls.then(|| self.side(port)).transpose()?;
-        // Neither case promises an authenticated server on a network: a local socket, or
-        // --insecure-skip-tls-verify alone, which means plaintext to etcdctl 3.5 and TLS to 3.6.
+        // Allow a fallback to plaintext only where the user does not expect an authenticated server
+        // on a network: for a local socket, or for --insecure-skip-tls-verify alone, which means
+        // plaintext to etcdctl 3.5 and TLS to 3.6.
         let may_be_plain =
             scheme == Scheme::Unstated && (matches!(place, Place::Unix(_)) || !asks_for_tls);
         let host = self.discovery_srv.clone().unwrap_or(server_name);
-        // What stands here is only said, not dialed.
-        let mut made = Endpoint::from_shared(format!("http://{authority}"))
+        // This URI only sets the request headers. The connector decides which address is dialed.
+        let mut builder = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|error| format!("endpoint {endpoint:?}: {error}"))?
-            // Streams that are not read for a while must not use up the window of the others.
+            // A large window keeps streams that are not being read from blocking the other streams.
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         if !self.keepalive_time.is_zero() {
             let timeout = Some(self.keepalive_timeout).filter(|timeout| !timeout.is_zero());
-            made = made
+            builder = builder
                 .http2_keep_alive_interval(self.keepalive_time.max(KEEPALIVE_TIME_MIN))
                 .keep_alive_timeout(timeout.unwrap_or(KEEPALIVE_TIMEOUT_UNSET));
         }
-        // None at all is as long as the command may take.
+        // A `--dial-timeout` of 0 falls back to the command timeout.
         let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
-        let made = made.connect_timeout(limit.unwrap_or(self.wait_limit()));
-        Ok((made, Connect { place, host, side, may_be_plain }))
+        let builder = builder.connect_timeout(limit.unwrap_or(self.wait_limit()));
+        Ok((builder, Connect { place, host, side, may_be_plain }))
     }
 
     fn side(&self, port: Port) -> Result<Arc<Side>, String> {
@@ -423,16 +435,17 @@ impl Connection {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
             client_key_file: self.key_file.clone(),
-            // As between members that made their certificates themselves.
+            // `auto` skips verification of the server, as it does between members with self-signed
+            // certificates.
             auto: self.insecure_skip_tls_verify,
             ..TlsOptions::default()
         };
         Side::open(&options, port)
     }
 
-    /// A page that a member has for people and monitors.
-    pub async fn page(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
-        // A port of peers is one where nobody speaks of HTTP/2.
+    /// Fetches an HTTP page, such as `/metrics`, from a member and returns its body.
+    pub async fn http_get(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
+        // Use the TLS settings for peer ports, which do not offer HTTP/2 through ALPN.
         let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
         let host = match &self.discovery_srv {
             Some(domain) => domain.clone(),
@@ -456,10 +469,11 @@ impl Connection {
     }
 }
 
-/// An addition to the text of a status that comes from a broken connection. In TLS 1.3 a server refuses a client
-/// certificate only after the client has finished its handshake, so the refusal shows up here.
+/// Returns a hint to append to the text of a status that was caused by a broken connection. In TLS
+/// 1.3, a server rejects a client certificate only after the client has finished its handshake, so
+/// the rejection shows up as such a status.
 pub fn why_closed(status: &tonic::Status) -> Option<String> {
-    let why = reason(std::error::Error::source(status)?);
+    let why = root_cause(std::error::Error::source(status)?);
     (why != tonic::TimeoutExpired(()).to_string()).then(|| {
         format!(
             " (the connection was closed: {why}. If the server requires TLS or a client certificate, \
@@ -468,8 +482,8 @@ pub fn why_closed(status: &tonic::Status) -> Option<String> {
     })
 }
 
-/// What lies at the bottom of a failure to connect.
-fn reason(error: &dyn std::error::Error) -> String {
+/// Returns the text of the innermost cause of `error`.
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -480,10 +494,10 @@ fn reason(error: &dyn std::error::Error) -> String {
 #[derive(Clone)]
 struct Connect {
     place: Place,
-    /// What the member's certificate must cover.
+    /// The host name that the member's certificate must be valid for.
     host: String,
     side: Option<Arc<Side>>,
-    /// Whether a server that does not speak TLS is used without it.
+    /// Whether to fall back to plaintext if the server does not speak TLS.
     may_be_plain: bool,
 }
 
@@ -500,7 +514,8 @@ impl Service<Uri> for Connect {
         Box::pin(async move {
             if let Some(side) = side {
                 match side.dial(sockets::dial(&place).await?, &host).await {
-                    // A server with a bad certificate does speak TLS.
+                    // Do not fall back after a certificate error, which shows that the server
+                    // speaks TLS.
                     Err(error) if may_be_plain && !error.to_string().contains("certificate") => {}
                     outcome => return outcome.map(TokioIo::new),
                 }

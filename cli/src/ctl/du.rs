@@ -1,22 +1,22 @@
-//! `du`: what takes the space, by the beginning of keys.
+//! The `du` command, which shows the space used by each key prefix.
 
 use super::keys::Pages;
 use super::page::Format;
-use super::{Ctl, Done, Typing};
+use super::{Ctl, CommandResult, ByteArg};
 use crate::go_text;
 use crate::print::{human_bytes, table};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// Longer prefixes are cut in the table.
+/// Maximum length of a prefix in the table. Longer prefixes are truncated.
 const SHOWN_BYTES: usize = 80;
 
 #[derive(Args)]
 pub struct Du {
     /// Count only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
-    prefix: Typing,
+    prefix: ByteArg,
     /// Character that separates the segments of a key
     #[arg(long, default_value = "/")]
     delimiter: char,
@@ -35,7 +35,7 @@ struct Used {
 }
 
 impl Du {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let is_json = matches!(ctl.format, Format::Json);
         let mut by_name: BTreeMap<Vec<u8>, Used> = BTreeMap::new();
         let mut pages = Pages::new(ctl, "du", self.prefix.clone()).await?;
@@ -85,10 +85,11 @@ impl Du {
         Ok(())
     }
 
-    /// What a key is counted under: its first parts, or itself if it has no more.
+    /// Returns the prefix that `key` is counted under: its first `depth` segments after `prefix`,
+    /// or the whole key if it has no more segments.
     fn name<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let delimiter = self.delimiter.to_string().into_bytes();
-        // A delimiter in front begins the first part.
+        // A leading delimiter belongs to the first segment and does not end one.
         let ends =
             (self.prefix.0.len() + 1..key.len()).filter(|at| key[*at..].starts_with(&delimiter));
         let end = ends.map(|at| at + delimiter.len()).nth(self.depth.max(1) - 1);
@@ -96,7 +97,7 @@ impl Du {
     }
 }
 
-/// Whoever writes keys does not write to the terminal of who looks at them.
+/// Formats a prefix for display. It is escaped, so that a key cannot control the user's terminal.
 fn shown(name: &[u8], is_hex: bool) -> String {
     if is_hex {
         return name.iter().map(|byte| format!("\\x{byte:02x}")).collect();

@@ -1,7 +1,7 @@
-//! `endpoint`: what each member says of itself.
+//! The `endpoint` commands, which report each member's health, status or hash.
 
-use super::page::{Answer as _, Forms, Table, json_text, list, object};
-use super::{Asker, Ctl, Done, Failure};
+use super::page::{Printable as _, Renderings, Table, json_text, list, object};
+use super::{ClientChannel, Ctl, CommandResult, Failure};
 use crate::print::human_bytes;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
@@ -35,21 +35,21 @@ enum What {
 }
 
 impl Endpoint {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let endpoints = ctl.endpoints(self.cluster).await?;
         match self.what {
             What::Health => health(ctl, endpoints).await,
             What::Status => {
-                let ask = async |mut member: MaintenanceClient<Asker>| {
+                let call = async |mut member: MaintenanceClient<ClientChannel>| {
                     member.status(pb::StatusRequest {}).await
                 };
-                status(ctl, ctl.ask_each(&endpoints, "status", ask).await)
+                status(ctl, ctl.call_each(&endpoints, "status", call).await)
             }
             What::Hashkv { rev: revision } => {
-                let ask = async |mut member: MaintenanceClient<Asker>| {
+                let call = async |mut member: MaintenanceClient<ClientChannel>| {
                     member.hash_kv(pb::HashKvRequest { revision }).await
                 };
-                hashes(ctl, ctl.ask_each(&endpoints, "hash", ask).await)
+                hashes(ctl, ctl.call_each(&endpoints, "hash", call).await)
             }
         }
     }
@@ -61,16 +61,16 @@ struct Health {
     error: String,
 }
 
-async fn health(ctl: &Ctl, endpoints: Vec<String>) -> Done {
-    // All at once: those that are gone take their time.
-    let mut asked = JoinSet::new();
+async fn health(ctl: &Ctl, endpoints: Vec<String>) -> CommandResult {
+    // Check the endpoints concurrently, because each unreachable one takes a full timeout.
+    let mut checks = JoinSet::new();
     for (at, endpoint) in endpoints.into_iter().enumerate() {
         let connection = ctl.connection.clone();
-        asked.spawn(async move {
+        checks.spawn(async move {
             let begun = Instant::now();
             let answer = async {
                 let member = connection.channel(&endpoint).await.map_err(|failure| failure.text)?;
-                // A key that need not exist: what counts is that a quorum answers.
+                // The key need not exist. The linearizable read only proves that a quorum responds.
                 let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
                 match KvClient::new(member.clone()).range(request).await {
                     Err(status) if status.code() != Code::PermissionDenied => {
@@ -92,9 +92,9 @@ async fn health(ctl: &Ctl, endpoints: Vec<String>) -> Done {
             (at, Health { took: format!("{:?}", begun.elapsed()), endpoint, error })
         });
     }
-    let mut told = asked.join_all().await;
-    told.sort_by_key(|(at, _)| *at);
-    let told: Vec<Health> = told.into_iter().map(|(_, health)| health).collect();
+    let mut results = checks.join_all().await;
+    results.sort_by_key(|(at, _)| *at);
+    let results: Vec<Health> = results.into_iter().map(|(_, health)| health).collect();
     let row = |one: &Health| {
         let is_healthy = one.error.is_empty().to_string();
         vec![one.endpoint.clone(), is_healthy, one.took.clone(), one.error.clone()]
@@ -109,11 +109,11 @@ async fn health(ctl: &Ctl, endpoints: Vec<String>) -> Done {
         object(&all)
     };
     let names = ["ENDPOINT", "HEALTH", "TOOK", "ERROR"];
-    ctl.print(&Forms {
-        simple: &|page| {
-            for Health { endpoint, took, error } in &told {
+    ctl.print(&Renderings {
+        simple: &|out| {
+            for Health { endpoint, took, error } in &results {
                 match error.is_empty() {
-                    true => page.line(format_args!(
+                    true => out.line(format_args!(
                         "{endpoint} is healthy: successfully committed proposal: took = {took}"
                     )),
                     false => {
@@ -122,20 +122,20 @@ async fn health(ctl: &Ctl, endpoints: Vec<String>) -> Done {
                 }
             }
         },
-        fields: Some(&|page| {
-            for Health { endpoint, took, error } in &told {
-                page.quoted("Endpoint", endpoint);
-                page.field("Health", error.is_empty());
-                page.field("Took", took);
-                page.field("Error", error);
-                page.line(format_args!(""));
+        fields: Some(&|out| {
+            for Health { endpoint, took, error } in &results {
+                out.quoted("Endpoint", endpoint);
+                out.field("Health", error.is_empty());
+                out.field("Took", took);
+                out.field("Error", error);
+                out.line(format_args!(""));
             }
         }),
-        json: Some(list(told.iter().map(json))),
-        table: Some(&(&names, told.iter().map(row).collect())),
+        json: Some(list(results.iter().map(json))),
+        table: Some(&(&names, results.iter().map(row).collect())),
         ..Default::default()
     })?;
-    match told.iter().all(|one| one.error.is_empty()) {
+    match results.iter().all(|one| one.error.is_empty()) {
         true => Ok(()),
         false => Err(Failure::new(1, "unhealthy cluster")),
     }
@@ -145,7 +145,7 @@ pub fn alarm_name(alarm: i32) -> String {
     pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name()).to_string()
 }
 
-fn status(ctl: &Ctl, (told, failed): (Vec<(String, pb::StatusResponse)>, Option<Failure>)) -> Done {
+fn status(ctl: &Ctl, (results, failed): (Vec<(String, pb::StatusResponse)>, Option<Failure>)) -> CommandResult {
     let row = |(endpoint, status): &(String, pb::StatusResponse)| {
         let id = status.header.unwrap_or_default().member_id;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
@@ -188,60 +188,60 @@ fn status(ctl: &Ctl, (told, failed): (Vec<(String, pb::StatusResponse)>, Option<
         "DOWNGRADE TARGET VERSION",
         "DOWNGRADE ENABLED",
     ];
-    let table: Table<'_> = (&names, told.iter().map(row).collect());
+    let table: Table<'_> = (&names, results.iter().map(row).collect());
     let json = |(endpoint, status): &(String, pb::StatusResponse)| {
         object(&[("Endpoint", json_text(endpoint)), ("Status", status.json())])
     };
-    ctl.print(&Forms {
-        simple: &|page| page.rows(&table),
-        fields: Some(&|page| {
-            for (endpoint, status) in &told {
+    ctl.print(&Renderings {
+        simple: &|out| out.rows(&table),
+        fields: Some(&|out| {
+            for (endpoint, status) in &results {
                 let downgrade = status.downgrade_info.clone().unwrap_or_default();
-                page.header(&status.header);
-                page.quoted("Version", &status.version);
-                page.quoted("StorageVersion", &status.storage_version);
-                page.field("DBSize", status.db_size);
-                page.field("DBSizeInUse", status.db_size_in_use);
-                page.field("DBSizeQuota", status.db_size_quota);
-                page.field("Leader", status.leader);
-                page.field("IsLearner", status.is_learner);
-                page.field("RaftIndex", status.raft_index);
-                page.field("RaftTerm", status.raft_term);
-                page.field("RaftAppliedIndex", status.raft_applied_index);
-                page.field("Errors", format_args!("[{}]", status.errors.join(" ")));
-                page.quoted("Endpoint", endpoint);
-                page.quoted("DowngradeTargetVersion", downgrade.target_version);
-                page.field("DowngradeEnabled", downgrade.enabled);
-                page.line(format_args!(""));
+                out.header(&status.header);
+                out.quoted("Version", &status.version);
+                out.quoted("StorageVersion", &status.storage_version);
+                out.field("DBSize", status.db_size);
+                out.field("DBSizeInUse", status.db_size_in_use);
+                out.field("DBSizeQuota", status.db_size_quota);
+                out.field("Leader", status.leader);
+                out.field("IsLearner", status.is_learner);
+                out.field("RaftIndex", status.raft_index);
+                out.field("RaftTerm", status.raft_term);
+                out.field("RaftAppliedIndex", status.raft_applied_index);
+                out.field("Errors", format_args!("[{}]", status.errors.join(" ")));
+                out.quoted("Endpoint", endpoint);
+                out.quoted("DowngradeTargetVersion", downgrade.target_version);
+                out.field("DowngradeEnabled", downgrade.enabled);
+                out.line(format_args!(""));
             }
         }),
-        json: Some(list(told.iter().map(json))),
+        json: Some(list(results.iter().map(json))),
         table: Some(&table),
         ..Default::default()
     })?;
     failed.map_or(Ok(()), |failure| Err(Failure::silent(failure.code)))
 }
 
-fn hashes(ctl: &Ctl, (told, failed): (Vec<(String, pb::HashKvResponse)>, Option<Failure>)) -> Done {
+fn hashes(ctl: &Ctl, (results, failed): (Vec<(String, pb::HashKvResponse)>, Option<Failure>)) -> CommandResult {
     let row = |(endpoint, reply): &(String, pb::HashKvResponse)| {
         vec![endpoint.clone(), reply.hash.to_string(), reply.hash_revision.to_string()]
     };
-    let table: Table<'_> = (&["ENDPOINT", "HASH", "HASH REVISION"], told.iter().map(row).collect());
+    let table: Table<'_> = (&["ENDPOINT", "HASH", "HASH REVISION"], results.iter().map(row).collect());
     let json = |(endpoint, reply): &(String, pb::HashKvResponse)| {
         object(&[("Endpoint", json_text(endpoint)), ("HashKV", reply.json())])
     };
-    ctl.print(&Forms {
-        simple: &|page| page.rows(&table),
-        fields: Some(&|page| {
-            for (endpoint, reply) in &told {
-                page.header(&reply.header);
-                page.quoted("Endpoint", endpoint);
-                page.field("Hash", reply.hash);
-                page.field("HashRevision", reply.hash_revision);
-                page.line(format_args!(""));
+    ctl.print(&Renderings {
+        simple: &|out| out.rows(&table),
+        fields: Some(&|out| {
+            for (endpoint, reply) in &results {
+                out.header(&reply.header);
+                out.quoted("Endpoint", endpoint);
+                out.field("Hash", reply.hash);
+                out.field("HashRevision", reply.hash_revision);
+                out.line(format_args!(""));
             }
         }),
-        json: Some(list(told.iter().map(json))),
+        json: Some(list(results.iter().map(json))),
         table: Some(&table),
         ..Default::default()
     })?;
@@ -249,10 +249,10 @@ fn hashes(ctl: &Ctl, (told, failed): (Vec<(String, pb::HashKvResponse)>, Option<
 }
 
 impl Ctl {
-    /// Those that were named, or all that the cluster has.
+    /// Returns the configured endpoints, or with `all` the client URLs of every cluster member.
     pub async fn endpoints(&self, all: bool) -> Result<Vec<String>, Failure> {
         if !all {
-            return self.connection.all().await;
+            return self.connection.resolve_endpoints().await;
         }
         let request = pb::MemberListRequest { linearizable: true };
         let members = self.cluster().await?.member_list(request).await.map_err(|status| {
@@ -267,27 +267,28 @@ impl Ctl {
             .collect())
     }
 
-    /// Asks one after the other, says who does not answer, and keeps the last reason.
-    pub async fn ask_each<T>(
+    /// Calls each endpoint in turn and prints every failure. Returns the responses and the last
+    /// failure.
+    pub async fn call_each<T>(
         &self,
         endpoints: &[String],
         what: &str,
-        ask: impl AsyncFn(MaintenanceClient<Asker>) -> Result<tonic::Response<T>, Status>,
+        call: impl AsyncFn(MaintenanceClient<ClientChannel>) -> Result<tonic::Response<T>, Status>,
     ) -> (Vec<(String, T)>, Option<Failure>) {
-        let (mut told, mut failed) = (Vec::new(), None);
+        let (mut results, mut failed) = (Vec::new(), None);
         for endpoint in endpoints {
             let answer = match self.connection.channel(endpoint).await {
-                Ok(member) => ask(MaintenanceClient::new(member)).await.map_err(Failure::from),
+                Ok(member) => call(MaintenanceClient::new(member)).await.map_err(Failure::from),
                 Err(failure) => Err(failure),
             };
             match answer {
-                Ok(answer) => told.push((endpoint.clone(), answer.into_inner())),
+                Ok(answer) => results.push((endpoint.clone(), answer.into_inner())),
                 Err(failure) => {
                     eprintln!("Failed to get the {what} of endpoint {endpoint} ({})", failure.text);
                     failed = Some(failure);
                 }
             }
         }
-        (told, failed)
+        (results, failed)
     }
 }

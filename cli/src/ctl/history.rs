@@ -1,8 +1,8 @@
-//! `history`: everything that has happened to a key and is not forgotten yet.
+//! The `history` command, which shows every change to a key since the last compaction.
 
-use super::page::{Answer as _, Format, json_text, list, object};
+use super::page::{Printable as _, Format, json_text, list, object};
 use super::watch::{Watches, kind};
-use super::{Ctl, Done, Failure, Typing};
+use super::{Ctl, CommandResult, Failure, ByteArg};
 use crate::go_text;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
@@ -11,28 +11,28 @@ use quorate::api::proto::mvccpb::KeyValue;
 use quorate::io::biased_select;
 use std::time::Duration;
 
-/// Between two questions whether that was all.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+/// Interval between watch progress requests, which detect the end of the history.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Values are cut after so many bytes.
+/// Number of bytes of a value that are shown without `--full`.
 const SHOWN_BYTES: usize = 60;
 
 #[derive(Args)]
 pub struct History {
     /// Key whose changes are shown
     #[arg(value_name = "KEY")]
-    key: Typing,
+    key: ByteArg,
     /// Print whole values instead of their first 60 bytes. JSON output always has whole values
     #[arg(long)]
     full: bool,
 }
 
 impl History {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         if self.key.0.is_empty() {
             return Err(Failure::usage("history needs a key"));
         }
-        let (mut watches, mut is_known) = (Watches::new(ctl), false);
+        let (mut watches, mut has_history) = (Watches::new(ctl), false);
         let is_json = ctl.format == Format::Json;
         // JSON is printed as one object at the end.
         let (mut events, mut compact_revision) = (Vec::new(), 0);
@@ -50,44 +50,45 @@ impl History {
             ..Default::default()
         };
         watches.add(from(1));
-        // Until there is somebody to ask, nothing may interrupt.
+        // Open the stream before the loop, where each tick would cancel a connection attempt.
         watches.open().await?;
-        // Answered once there is nothing more to tell.
-        let mut ask = tokio::time::interval(ASK_EVERY);
+        // The server answers a progress request only after it has sent all past events.
+        let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
-            let told = biased_select! {
-                told = watches.next() => told?,
-                _ = ask.tick() => {
-                    watches.ask_progress();
+            let response = biased_select! {
+                response = watches.next() => response?,
+                _ = progress_timer.tick() => {
+                    watches.request_progress();
                     continue;
                 },
             };
-            is_known |= told.compact_revision > 0 || !told.events.is_empty();
-            if told.compact_revision > 0 {
-                compact_revision = told.compact_revision;
+            has_history |= response.compact_revision > 0 || !response.events.is_empty();
+            if response.compact_revision > 0 {
+                compact_revision = response.compact_revision;
                 if !is_json {
                     say!("revisions before {compact_revision} are compacted");
                 }
-                let (key, revision) = (self.key.0.clone().into(), told.compact_revision);
+                let (key, revision) = (self.key.0.clone().into(), response.compact_revision);
                 let then = pb::RangeRequest { key, revision, ..Default::default() };
                 let then =
-                    ctl.ask(then, async |kv, asked| kv.range(asked).await).await?.into_inner();
-                // No event tells of the value that has outlived the compaction.
+                    ctl.call_kv(then, async |kv, request| kv.range(request).await).await?.into_inner();
+                // A value that was written before the compaction and survived it has no watch
+                // event.
                 then.kvs
                     .iter()
                     .filter(|kv| kv.mod_revision < revision)
                     .try_for_each(|kv| report("PUT", kv))?;
-                watches.add(from(told.compact_revision));
-            } else if told.canceled {
-                return Err(Failure::new(1, told.cancel_reason));
-            } else if told.events.is_empty() {
+                watches.add(from(response.compact_revision));
+            } else if response.canceled {
+                return Err(Failure::new(1, response.cancel_reason));
+            } else if response.events.is_empty() {
                 break;
             }
-            for event in &told.events {
+            for event in &response.events {
                 report(kind(event), &event.kv.clone().unwrap_or_default())?;
             }
         }
-        if !is_known {
+        if !has_history {
             return Err(format!("key {} has never existed", go_text::quote(&self.key.0)).into());
         }
         if is_json {
@@ -102,7 +103,7 @@ impl History {
         Ok(())
     }
 
-    fn say(&self, kv: &KeyValue) -> Done {
+    fn say(&self, kv: &KeyValue) -> CommandResult {
         let (revision, version, length) = (kv.mod_revision, kv.version, kv.value.len());
         let shown = if self.full { length } else { length.min(SHOWN_BYTES) };
         let (value, more) =

@@ -1,8 +1,8 @@
-//! `get`, `put`, `del` and `compaction`.
+//! The `get`, `put`, `del` and `compaction` commands.
 
 use super::kubernetes::Form;
-use super::page::Forms;
-use super::{Asker, Ctl, Done, Failure, Typing, UNSUPPORTED, lease_id, number, prefix_end};
+use super::page::Renderings;
+use super::{ClientChannel, Ctl, CommandResult, Failure, ByteArg, UNSUPPORTED, lease_id, number, prefix_end};
 use crate::go_text;
 use crate::progress::Progress;
 use bytes::Bytes;
@@ -14,14 +14,14 @@ use std::io::Read as _;
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// How long a deletion of a range that was not asked for by its flag can still be stopped.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
+/// Delay before a range delete without `--range`, during which the user can still cancel it.
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 pub struct Get {
     /// Key, and optional range end (exclusive)
     #[arg(value_name = "KEY [END]")]
-    args: Vec<Typing>,
+    args: Vec<ByteArg>,
     /// Read consistency: `l` (linearizable) or `s` (serializable). A serializable read may return stale data
     #[arg(long, default_value = "l")]
     consistency: String,
@@ -77,7 +77,7 @@ pub struct Get {
 pub struct Put {
     /// Key and value; if the value is omitted, it is read from standard input
     #[arg(value_name = "KEY [VALUE]")]
-    args: Vec<Typing>,
+    args: Vec<ByteArg>,
     /// ID of the lease to attach the key to, in hexadecimal
     #[arg(long, default_value = "0", hide_default_value = true)]
     lease: String,
@@ -96,7 +96,7 @@ pub struct Put {
 pub struct Del {
     /// Key, and optional range end (exclusive)
     #[arg(value_name = "KEY [END]")]
-    args: Vec<Typing>,
+    args: Vec<ByteArg>,
     /// Select all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
@@ -121,8 +121,8 @@ pub struct Compaction {
     physical: bool,
 }
 
-/// The range that keys and flags name: its first key, and its end as requests spell it.
-pub fn range(args: &[Typing], prefix: bool, from_key: bool) -> Result<(Bytes, Bytes), Failure> {
+/// Returns the `key` and `range_end` of a request for the given arguments and flags.
+pub fn range(args: &[ByteArg], prefix: bool, from_key: bool) -> Result<(Bytes, Bytes), Failure> {
     if prefix && from_key {
         let why = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
         return Err(Failure::usage(why));
@@ -139,12 +139,12 @@ pub fn range(args: &[Typing], prefix: bool, from_key: bool) -> Result<(Bytes, By
         (None, false) if prefix || from_key => vec![0],
         (None, false) => Vec::new(),
     };
-    // No key is empty.
+    // Keys cannot be empty, so start at the smallest possible key.
     let key = if key.is_empty() && (prefix || from_key) { vec![0] } else { key };
     Ok((key.into(), end.into()))
 }
 
-/// `l` or `s`.
+/// Parses `--consistency`: `l` (linearizable) or `s` (serializable).
 pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "l" => Ok(false),
@@ -210,7 +210,7 @@ impl Get {
         })
     }
 
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let request = self.request()?;
         if self.count_only && ctl.write_out != "fields" {
             return Err(Failure::usage("--count-only is only for `--write-out=fields`"));
@@ -219,25 +219,26 @@ impl Get {
             return Err(Failure::usage("print-value-only is only for `--write-out=simple`"));
         }
         let reply = match self.stream {
-            true => ctl.ask(request, range_stream).await?.into_inner(),
-            false => ctl.ask(request, async |kv, asked| kv.range(asked).await).await?.into_inner(),
+            true => ctl.call_kv(request, range_stream).await?.into_inner(),
+            false => ctl.call_kv(request, async |kv, req| kv.range(req).await).await?.into_inner(),
         };
         if let Some(form) = self.form {
             return form.print(&reply.kvs);
         }
-        ctl.print(&Forms {
-            fields: Some(&|page| page.range_fields(&reply)),
-            ..Forms::of(&reply, &|page| match self.print_value_only {
-                true => reply.kvs.iter().for_each(|kv| page.bytes(&kv.value)),
-                false => page.range(&reply),
+        ctl.print(&Renderings {
+            fields: Some(&|out| out.range_fields(&reply)),
+            ..Renderings::of(&reply, &|out| match self.print_value_only {
+                true => reply.kvs.iter().for_each(|kv| out.bytes(&kv.value)),
+                false => out.range(&reply),
             })
         })
     }
 }
 
-/// Joins the chunks of a streamed range, so that it prints like any other and never in part.
+/// Joins the chunks of a streamed range into one response, so that it prints like any other range
+/// and a failure leaves no partial output.
 async fn range_stream(
-    kv: &mut KvClient<Asker>,
+    kv: &mut KvClient<ClientChannel>,
     request: pb::RangeRequest,
 ) -> Result<Response<pb::RangeResponse>, Status> {
     let mut chunks = kv.range_stream(request).await?.into_inner();
@@ -253,7 +254,7 @@ async fn range_stream(
 }
 
 impl Put {
-    /// `value` is where one comes from that was not typed.
+    /// Builds the request. `value` is called to get the value if the command line has none.
     pub fn request(
         &self,
         value: impl FnOnce() -> std::io::Result<Vec<u8>>,
@@ -288,15 +289,15 @@ impl Put {
         self.args.len() == 1 && !self.ignore_value
     }
 
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let request = self.request(|| {
             let mut bytes = Vec::new();
             std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
         })?;
-        let reply = ctl.ask(request, async |kv, asked| kv.put(asked).await).await?.into_inner();
-        ctl.print(&Forms {
-            fields: Some(&|page| page.put_fields(&reply)),
-            ..Forms::of(&reply, &|page| page.put(&reply))
+        let reply = ctl.call_kv(request, async |kv, req| kv.put(req).await).await?.into_inner();
+        ctl.print(&Renderings {
+            fields: Some(&|out| out.put_fields(&reply)),
+            ..Renderings::of(&reply, &|out| out.put(&reply))
         })
     }
 }
@@ -312,7 +313,7 @@ impl Del {
         Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv })
     }
 
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let request = self.request()?;
         if let [first, end] = &self.args[..]
             && !self.range
@@ -322,47 +323,47 @@ impl Del {
                 "Warning: Keys between {first} and {end} will be deleted. Please interrupt the command \
                  within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
             );
-            tokio::time::sleep(SECOND_THOUGHTS).await;
+            tokio::time::sleep(RANGE_DELETE_DELAY).await;
         }
         let reply =
-            ctl.ask(request, async |kv, asked| kv.delete_range(asked).await).await?.into_inner();
-        ctl.print(&Forms {
-            fields: Some(&|page| page.deletion_fields(&reply)),
-            ..Forms::of(&reply, &|page| page.deletion(&reply))
+            ctl.call_kv(request, async |kv, req| kv.delete_range(req).await).await?.into_inner();
+        ctl.print(&Renderings {
+            fields: Some(&|out| out.deletion_fields(&reply)),
+            ..Renderings::of(&reply, &|out| out.deletion(&reply))
         })
     }
 }
 
 impl Compaction {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let [revision] = &self.args[..] else {
             return Err(Failure::usage("compaction command needs 1 argument"));
         };
         let revision = number(revision)?;
         let request = pb::CompactionRequest { revision, physical: self.physical };
-        ctl.ask(request, async |kv, asked| kv.compact(asked).await).await?;
+        ctl.call_kv(request, async |kv, req| kv.compact(req).await).await?;
         say!("compacted revision {revision}");
         Ok(())
     }
 }
 
-/// All keys with a prefix, some at a time, as they are at one revision.
+/// Pages through all keys with a prefix, at a single revision.
 pub struct Pages {
-    client: KvClient<Asker>,
+    client: KvClient<ClientChannel>,
     next: Option<pb::RangeRequest>,
-    /// 0 before the first page.
+    /// The revision that is being read, or 0 before the first page.
     pub revision: i64,
-    /// Until the last page has been dealt with.
+    /// The progress indicator, which is dropped once the caller has processed the last page.
     progress: Option<Progress>,
 }
 
-/// Keys on a page.
-const PAGE: i64 = 1_000;
+/// Maximum number of keys per page.
+const PAGE_KEYS: i64 = 1_000;
 
 impl Pages {
-    pub async fn new(ctl: &Ctl, what: &'static str, prefix: Typing) -> Result<Pages, Failure> {
+    pub async fn new(ctl: &Ctl, what: &'static str, prefix: ByteArg) -> Result<Pages, Failure> {
         let (key, range_end) = range(&[prefix], true, false)?;
-        let next = Some(pb::RangeRequest { key, range_end, limit: PAGE, ..Default::default() });
+        let next = Some(pb::RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() });
         Ok(Pages {
             client: ctl.kv().await?,
             next,
@@ -377,7 +378,7 @@ impl Pages {
             return Ok(None);
         };
         let page = self.client.range(request.clone()).await?.into_inner();
-        progress.set_left(page.count.unsigned_abs());
+        progress.set_remaining(page.count.unsigned_abs());
         progress.add(page.kvs.len() as u64);
         if self.revision == 0 {
             self.revision = page.header.unwrap_or_default().revision;
@@ -390,32 +391,33 @@ impl Pages {
     }
 }
 
-/// How often a request is made anew because users have changed while it was on its way.
-const ATTEMPTS: usize = 5;
+/// Maximum number of attempts for a request whose auth token goes stale while it is in flight.
+const AUTH_ATTEMPTS: usize = 5;
 
 impl Ctl {
-    /// Asks, and signs in once more if the member wants that: then nothing was done.
-    pub async fn ask<Q: Clone, A>(
+    /// Sends a KV request. If the auth token is stale, authenticates again and retries, which is
+    /// safe because the rejected request had no effect.
+    pub async fn call_kv<Q: Clone, A>(
         &self,
         request: Q,
-        ask: impl AsyncFn(&mut KvClient<Asker>, Q) -> Result<Response<A>, Status>,
+        call: impl AsyncFn(&mut KvClient<ClientChannel>, Q) -> Result<Response<A>, Status>,
     ) -> Result<Response<A>, Failure> {
         let mut attempts = 1;
         loop {
-            let refused = match ask(&mut self.kv().await?, request.clone()).await {
+            let refused = match call(&mut self.kv().await?, request.clone()).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
             let stale = ["revision of auth store is old", "invalid auth token"];
             let is_stale = stale.iter().any(|text| refused.message().ends_with(text));
-            if !is_stale || attempts == ATTEMPTS {
+            if !is_stale || attempts == AUTH_ATTEMPTS {
                 return Err(refused.into());
             }
             attempts += 1;
         }
     }
 
-    pub async fn kv(&self) -> Result<KvClient<Asker>, Failure> {
+    pub async fn kv(&self) -> Result<KvClient<ClientChannel>, Failure> {
         Ok(KvClient::new(self.member().await?))
     }
 }

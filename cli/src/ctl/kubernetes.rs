@@ -1,9 +1,11 @@
-//! Values as people read them: JSON, YAML, and the objects that a kube-apiserver keeps as protobuf.
+//! Decodes values for `get --as`: JSON, text, and the objects that a kube-apiserver stores as
+//! protobuf.
 //!
-//! `kubernetes/schema.json.gz` has the fields of Kubernetes' types; tests/kubernetes/schema makes it, and the
-//! vectors of the test below, from Kubernetes itself. Fields that are younger than it are left out.
+//! `kubernetes/schema.json.gz` describes the fields of Kubernetes' types. tests/kubernetes/schema
+//! generates it, and the test vectors, from Kubernetes itself. Fields that are newer than the
+//! schema are omitted from the output.
 
-use super::{Done, Failure};
+use super::{CommandResult, Failure};
 use base64::Engine as _;
 use clap::ValueEnum;
 use flate2::read::GzDecoder;
@@ -21,13 +23,14 @@ pub enum Form {
     Kubernetes,
 }
 
-/// Types may hold themselves; no object does so as often.
+/// Maximum nesting of messages. Types can be recursive, but no real object is nested this deeply.
 const DEPTH_MAX: usize = 32;
-/// In front of an object that is kept as protobuf, and of what only its API server can read.
+/// Prefix of an object that is stored as protobuf. `ENCRYPTED` is the prefix of a value that is
+/// encrypted at rest.
 const PROTOBUF: &[u8] = b"k8s\0";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// What an API server adds to an object's metadata.
-const ADDED: &[&str] = &[
+/// The metadata fields that an API server adds to an object.
+const SERVER_METADATA_FIELDS: &[&str] = &[
     "creationTimestamp",
     "deletionGracePeriodSeconds",
     "deletionTimestamp",
@@ -41,12 +44,13 @@ const ADDED: &[&str] = &[
 
 static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
     let packed = &include_bytes!("kubernetes/schema.json.gz")[..];
-    serde_json::from_reader(GzDecoder::new(packed)).expect("a file of ours")
+    serde_json::from_reader(GzDecoder::new(packed)).expect("the embedded file is valid")
 });
 
 impl Form {
-    /// One that cannot be read is named, and the others are printed all the same.
-    pub fn print(self, kvs: &[KeyValue]) -> Done {
+    /// Prints the values in this format. A value that cannot be decoded is reported, and the others
+    /// are still printed.
+    pub fn print(self, kvs: &[KeyValue]) -> CommandResult {
         let mut outcome = Ok(());
         for kv in kvs {
             let key = String::from_utf8_lossy(&kv.key).escape_debug().to_string();
@@ -69,16 +73,17 @@ impl Form {
             let object = object.ok_or("the value is not an object")?;
             object.remove("status");
             if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
-                metadata.retain(|name, _| !ADDED.contains(&name.as_str()));
+                metadata.retain(|name, _| !SERVER_METADATA_FIELDS.contains(&name.as_str()));
             }
         }
         let text = match (self, std::str::from_utf8(&kv.value)) {
-            // JSON is YAML as well.
+            // Print the original text to keep large integers exact. JSON is also valid YAML.
             (Form::Json | Form::Yaml, Ok(json)) if is_rounded(&value) => json.trim().to_string(),
             (Form::Json, _) => format!("{value:#}"),
             _ => yaml_text(&value),
         };
-        // JSON leaves these as they are, and terminals act on them. They only stand in quotes.
+        // JSON does not escape DEL and the C1 controls, but terminals interpret them. They occur
+        // only in quoted strings, where an escape is valid.
         let escaped = |c: char| match c {
             '\x7f'..='\u{9f}' => format!("\\u{:04x}", c as u32),
             c => c.to_string(),
@@ -87,7 +92,7 @@ impl Form {
     }
 }
 
-/// Whether it has a whole number too long to have been read exactly.
+/// Returns whether `value` contains an integer that was too large to parse exactly.
 fn is_rounded(value: &Value) -> bool {
     match value {
         Value::Number(number) => {
@@ -99,7 +104,8 @@ fn is_rounded(value: &Value) -> bool {
     }
 }
 
-/// What a value says. An object has its revision in it, as an API server shows it.
+/// Decodes a stored value. A Kubernetes object gets `revision` as its `resourceVersion`, as an API
+/// server would show it.
 fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
     if value.starts_with(ENCRYPTED) {
         return Err(
@@ -107,7 +113,7 @@ fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
         );
     }
     let mut value = match value.strip_prefix(PROTOBUF) {
-        Some(kept) => object(kept).ok_or("the Kubernetes object has an unknown kind or field")?,
+        Some(stored) => object(stored).ok_or("the Kubernetes object has an unknown kind or field")?,
         None => match (serde_json::from_slice(value), std::str::from_utf8(value)) {
             (Ok(value), _) => value,
             (_, Ok(text)) => Value::from(text),
@@ -122,50 +128,52 @@ fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
     Ok(value)
 }
 
-/// One field on the wire.
+/// The value of one protobuf field in wire format.
 #[derive(Clone, Copy)]
-enum Part<'a> {
+enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-fn parts(mut wire: &[u8]) -> Option<Vec<(u32, Part<'_>)>> {
-    let mut parts = Vec::new();
+fn wire_fields(mut wire: &[u8]) -> Option<Vec<(u32, WireValue<'_>)>> {
+    let mut fields = Vec::new();
     while !wire.is_empty() {
         let (number, kind) = decode_key(&mut wire).ok()?;
         let part = match kind {
-            WireType::Varint => Part::Number(decode_varint(&mut wire).ok()?),
+            WireType::Varint => WireValue::Number(decode_varint(&mut wire).ok()?),
             WireType::SixtyFourBit => {
                 let (bytes, rest) = wire.split_first_chunk()?;
                 wire = rest;
-                Part::Number(u64::from_le_bytes(*bytes))
+                WireValue::Number(u64::from_le_bytes(*bytes))
             }
             WireType::LengthDelimited => {
                 let length = usize::try_from(decode_varint(&mut wire).ok()?).ok()?;
                 let (bytes, rest) = wire.split_at_checked(length)?;
                 wire = rest;
-                Part::Bytes(bytes)
+                WireValue::Bytes(bytes)
             }
             _ => return None,
         };
-        parts.push((number, part));
+        fields.push((number, part));
     }
-    Some(parts)
+    Some(fields)
 }
 
-/// The last field of a number, as bytes or as a number; empty or 0 if there is none.
+/// Returns the last occurrence of the bytes field `number`, or an empty slice if the field is
+/// absent.
 fn bytes_of(wire: &[u8], number: u32) -> Option<&[u8]> {
-    let found = parts(wire)?.into_iter().rfind(|(one, _)| *one == number);
+    let found = wire_fields(wire)?.into_iter().rfind(|(one, _)| *one == number);
     match found {
-        Some((_, Part::Bytes(bytes))) => Some(bytes),
+        Some((_, WireValue::Bytes(bytes))) => Some(bytes),
         Some(_) => None,
         None => Some(&[]),
     }
 }
+/// Returns the last occurrence of the integer field `number`, or 0 if the field is absent.
 fn number_of(wire: &[u8], number: u32) -> Option<i64> {
-    let found = parts(wire)?.into_iter().rfind(|(one, _)| *one == number);
+    let found = wire_fields(wire)?.into_iter().rfind(|(one, _)| *one == number);
     match found {
-        Some((_, Part::Number(value))) => Some(value as i64),
+        Some((_, WireValue::Number(value))) => Some(value as i64),
         Some(_) => None,
         None => Some(0),
     }
@@ -175,29 +183,30 @@ fn text(bytes: &[u8]) -> Value {
     Value::from(String::from_utf8_lossy(bytes))
 }
 
-/// An envelope with the object's kind in its first field, and the object in its second.
-fn object(kept: &[u8]) -> Option<Value> {
-    let (who, raw) = (bytes_of(kept, 1)?, bytes_of(kept, 2)?);
-    let (version, kind) = (text(bytes_of(who, 1)?), text(bytes_of(who, 2)?));
+/// Decodes a Kubernetes protobuf envelope, which has the API version and kind in field 1 and the
+/// object in field 2.
+fn object(stored: &[u8]) -> Option<Value> {
+    let (type_meta, raw) = (bytes_of(stored, 1)?, bytes_of(stored, 2)?);
+    let (version, kind) = (text(bytes_of(type_meta, 1)?), text(bytes_of(type_meta, 2)?));
     let at = SCHEMA["kinds"].get(format!("{}/{}", version.as_str()?, kind.as_str()?))?.as_u64()?;
     let mut object = Map::from_iter([("apiVersion".into(), version), ("kind".into(), kind)]);
     message(usize::try_from(at).ok()?, raw, &mut object, 0)?;
     Some(Value::Object(object))
 }
 
-/// Adds the fields of a message of the type in place `at`.
+/// Decodes a message whose type has the index `at` in the schema, and adds its fields to `into`.
 fn message(at: usize, wire: &[u8], into: &mut Map<String, Value>, depth: usize) -> Option<()> {
     let fields = SCHEMA["types"][at].as_array().filter(|_| depth < DEPTH_MAX)?;
-    for (number, part) in parts(wire)? {
+    for (number, part) in wire_fields(wire)? {
         let Some(field) = fields.iter().find(|field| field[0] == number) else { continue };
         let (name, kind) = (field[1].as_str()?, field[2].as_str()?);
-        if let (true, Part::Bytes(inner)) = (name.is_empty(), part) {
+        if let (true, WireValue::Bytes(inner)) = (name.is_empty(), part) {
             message(kind.parse().ok()?, inner, into, depth + 1)?;
         } else if let Some(kind) = kind.strip_prefix("[]") {
             let all = into.entry(name).or_insert_with(|| Value::Array(Vec::new()));
             all.as_array_mut()?.push(value(kind, part, depth)?);
-        } else if let (Some(kind), Part::Bytes(entry)) = (kind.strip_prefix("{}"), part) {
-            let (_, inner) = parts(entry)?.into_iter().find(|(number, _)| *number == 2)?;
+        } else if let (Some(kind), WireValue::Bytes(entry)) = (kind.strip_prefix("{}"), part) {
+            let (_, inner) = wire_fields(entry)?.into_iter().find(|(number, _)| *number == 2)?;
             let all = into.entry(name).or_insert_with(|| Value::Object(Map::new()));
             let key = String::from_utf8_lossy(bytes_of(entry, 1)?).into_owned();
             all.as_object_mut()?.insert(key, value(kind, inner, depth)?);
@@ -212,36 +221,36 @@ fn message(at: usize, wire: &[u8], into: &mut Map<String, Value>, depth: usize) 
     Some(())
 }
 
-fn value(kind: &str, part: Part<'_>, depth: usize) -> Option<Value> {
+fn value(kind: &str, part: WireValue<'_>, depth: usize) -> Option<Value> {
     Some(match (kind, part) {
-        ("s", Part::Bytes(bytes)) => text(bytes),
-        ("i", Part::Number(number)) => Value::from(number as i64),
-        ("b", Part::Number(number)) => Value::from(number != 0),
-        ("d", Part::Number(bits)) => Value::from(f64::from_bits(bits)),
-        ("x", Part::Bytes(bytes)) => {
+        ("s", WireValue::Bytes(bytes)) => text(bytes),
+        ("i", WireValue::Number(number)) => Value::from(number as i64),
+        ("b", WireValue::Number(number)) => Value::from(number != 0),
+        ("d", WireValue::Number(bits)) => Value::from(f64::from_bits(bits)),
+        ("x", WireValue::Bytes(bytes)) => {
             Value::from(base64::engine::general_purpose::STANDARD.encode(bytes))
         }
-        ("Q", Part::Bytes(quantity)) => text(bytes_of(quantity, 1)?),
-        ("T" | "M", Part::Bytes([])) => Value::Null,
-        ("T" | "M", Part::Bytes(time)) => {
+        ("Q", WireValue::Bytes(quantity)) => text(bytes_of(quantity, 1)?),
+        ("T" | "M", WireValue::Bytes([])) => Value::Null,
+        ("T" | "M", WireValue::Bytes(time)) => {
             let nanos = u32::try_from(number_of(time, 2)?).ok()?;
             let time = chrono::DateTime::from_timestamp(number_of(time, 1)?, nanos)?;
             let form = if kind == "T" { "%Y-%m-%dT%H:%M:%SZ" } else { "%Y-%m-%dT%H:%M:%S%.6fZ" };
             Value::from(time.format(form).to_string())
         }
-        ("I", Part::Bytes(either)) => match number_of(either, 1)? {
+        ("I", WireValue::Bytes(either)) => match number_of(either, 1)? {
             0 => Value::from(number_of(either, 2)?),
             _ => text(bytes_of(either, 3)?),
         },
-        ("J", Part::Bytes(raw)) => match bytes_of(raw, 1)? {
+        ("J", WireValue::Bytes(raw)) => match bytes_of(raw, 1)? {
             [] => Value::Null,
             json => serde_json::from_slice(json).ok()?,
         },
-        ("L", Part::Bytes(list)) => {
-            let items = parts(list)?.into_iter().map(|(_, item)| value("s", item, depth));
+        ("L", WireValue::Bytes(list)) => {
+            let items = wire_fields(list)?.into_iter().map(|(_, item)| value("s", item, depth));
             items.collect::<Option<Vec<Value>>>()?.into()
         }
-        (at, Part::Bytes(inner)) => {
+        (at, WireValue::Bytes(inner)) => {
             let mut object = Map::new();
             message(at.parse().ok()?, inner, &mut object, depth + 1)?;
             Value::Object(object)
@@ -250,11 +259,11 @@ fn value(kind: &str, part: Part<'_>, depth: usize) -> Option<Value> {
     })
 }
 
-/// Without the line that begins a document.
+/// Formats `value` as YAML, without the leading `---` line.
 fn yaml_text(value: &Value) -> String {
     let mut text = String::new();
     let mut emitter = YamlEmitter::new(&mut text);
-    emitter.dump(&yaml(value)).expect("memory takes it");
+    emitter.dump(&yaml(value)).expect("writing to memory cannot fail");
     text.strip_prefix("---").unwrap_or(&text).trim_start().to_string()
 }
 
@@ -266,8 +275,8 @@ fn yaml(value: &Value) -> Yaml {
             Some(number) => Yaml::Integer(number),
             None => Yaml::Real(number.to_string()),
         },
-        // Older readers take `1_000` and `0b11` for numbers: what begins like one is written in quotes, which
-        // the emitter leaves as they are.
+        // YAML 1.1 parsers read `1_000` and `0b11` as numbers, so quote every string that starts
+        // like a number. `Yaml::Real` makes the emitter write the quoted text verbatim.
         Value::String(text)
             if text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
                 || text.contains(char::is_control) =>
@@ -312,19 +321,19 @@ mod tests {
     #[test]
     fn objects_are_what_an_api_server_shows() {
         let vectors: Value =
-            serde_json::from_str(include_str!("kubernetes/vectors.json")).expect("a file of ours");
+            serde_json::from_str(include_str!("kubernetes/vectors.json")).expect("the embedded file is valid");
         for vector in vectors.as_array().expect("a list") {
-            let kept = vector["kept"].as_str().expect("text");
-            let kept = base64::engine::general_purpose::STANDARD.decode(kept).expect("base64");
+            let stored = vector["kept"].as_str().expect("text");
+            let stored = base64::engine::general_purpose::STANDARD.decode(stored).expect("base64");
             let mut shown = vector["shown"].clone();
             shown["metadata"]["resourceVersion"] = "7".into();
-            let value = read(&kept, 7).expect("a kind that is known");
+            let value = read(&stored, 7).expect("a kind that is known");
             assert_eq!(value, shown, "{value:#}");
             assert_eq!(read_again(&value), value);
-            // Whatever has been cut off or changed is read or refused.
-            for end in 0..kept.len() {
-                let _ = read(&kept[..end], 7);
-                let mut other = kept.clone();
+            // Truncated or corrupted input must not cause a panic.
+            for end in 0..stored.len() {
+                let _ = read(&stored[..end], 7);
+                let mut other = stored.clone();
                 other[end] ^= 0x55;
                 let _ = read(&other, 7);
             }

@@ -1,8 +1,8 @@
-//! `lease`: grant, revoke, timetolive, list, keep-alive.
+//! The `lease` commands: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
-use super::connect::RETRY;
-use super::page::{Forms, Page, list, object};
-use super::{Asker, BAD_CONNECTION, Ctl, Done, Failure, number};
+use super::connect::RETRY_DELAY;
+use super::page::{Renderings, Printer, list, object};
+use super::{ClientChannel, BAD_CONNECTION, Ctl, CommandResult, Failure, number};
 use base64::Engine as _;
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb as pb;
@@ -58,7 +58,8 @@ fn unreachable(status: tonic::Status) -> Failure {
     Failure { code: BAD_CONNECTION, ..status.into() }
 }
 
-/// etcd's client has the header's fields beside the others here, and always all of them.
+/// Formats a lease response as JSON. As in etcd's client, the header's fields are inlined, and
+/// every field in `more` is printed even if it is zero.
 fn json(header: &Option<pb::ResponseHeader>, more: &[(&str, String)]) -> String {
     let header = header.unwrap_or_default();
     let numbers = [
@@ -77,7 +78,7 @@ fn json(header: &Option<pb::ResponseHeader>, more: &[(&str, String)]) -> String 
 }
 
 impl Lease {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         match self {
             Lease::Grant { args } => grant(ctl, args).await,
             Lease::Revoke { args } => {
@@ -87,7 +88,7 @@ impl Lease {
                     Failure::new(1, format!("failed to revoke lease ({})", super::text(status)))
                 };
                 let reply = reply.map_err(failed)?.into_inner();
-                ctl.told(&reply, format_args!("lease {id:016x} revoked"))
+                ctl.print_ack(&reply, format_args!("lease {id:016x} revoked"))
             }
             Lease::Timetolive { args, keys } => {
                 time_to_live(ctl, id(args, "timetolive command needs lease ID as argument")?, *keys)
@@ -97,16 +98,16 @@ impl Lease {
                 let reply = ctl.leases().await?.lease_leases(pb::LeaseLeasesRequest {}).await;
                 let reply = reply.map_err(unreachable)?.into_inner();
                 let ids = list(reply.leases.iter().map(|l| object(&[("id", l.id.to_string())])));
-                ctl.print(&Forms {
-                    simple: &|page| {
-                        page.line(format_args!("found {} leases", reply.leases.len()));
+                ctl.print(&Renderings {
+                    simple: &|out| {
+                        out.line(format_args!("found {} leases", reply.leases.len()));
                         for lease in &reply.leases {
-                            page.line(format_args!("{:016x}", lease.id));
+                            out.line(format_args!("{:016x}", lease.id));
                         }
                     },
-                    fields: Some(&|page| {
-                        page.header(&reply.header);
-                        reply.leases.iter().for_each(|lease| page.lease("ID", lease.id));
+                    fields: Some(&|out| {
+                        out.header(&reply.header);
+                        reply.leases.iter().for_each(|lease| out.lease("ID", lease.id));
                     }),
                     json: Some(json(&reply.header, &[("leases", ids)])),
                     ..Default::default()
@@ -120,7 +121,7 @@ impl Lease {
     }
 }
 
-async fn grant(ctl: &Ctl, args: &[String]) -> Done {
+async fn grant(ctl: &Ctl, args: &[String]) -> CommandResult {
     let [ttl] = args else { return Err(Failure::usage("lease grant command needs TTL argument")) };
     let ttl = number(ttl).map_err(|error| Failure::usage(format!("bad TTL ({error})")))?;
     let reply = ctl.leases().await?.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await;
@@ -128,9 +129,9 @@ async fn grant(ctl: &Ctl, args: &[String]) -> Done {
         |status| Failure::new(1, format!("failed to grant lease ({})", super::text(status)));
     let reply = reply.map_err(failed)?.into_inner();
     let (id, ttl) = (reply.id, reply.ttl);
-    ctl.print(&Forms {
-        simple: &|page| page.line(format_args!("lease {id:016x} granted with TTL({ttl}s)")),
-        fields: Some(&|page| id_fields(page, &reply.header, id, ttl)),
+    ctl.print(&Renderings {
+        simple: &|out| out.line(format_args!("lease {id:016x} granted with TTL({ttl}s)")),
+        fields: Some(&|out| id_fields(out, &reply.header, id, ttl)),
         json: Some(json(
             &reply.header,
             &[("ID", id.to_string()), ("TTL", ttl.to_string()), ("Error", "\"\"".to_string())],
@@ -139,13 +140,13 @@ async fn grant(ctl: &Ctl, args: &[String]) -> Done {
     })
 }
 
-fn id_fields(page: &mut Page, header: &Option<pb::ResponseHeader>, id: i64, ttl: i64) {
-    page.header(header);
-    page.lease("ID", id);
-    page.field("TTL", ttl);
+fn id_fields(out: &mut Printer, header: &Option<pb::ResponseHeader>, id: i64, ttl: i64) {
+    out.header(header);
+    out.lease("ID", id);
+    out.field("TTL", ttl);
 }
 
-async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> Done {
+async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> CommandResult {
     let request = pb::LeaseTimeToLiveRequest { id, keys };
     let reply = ctl.leases().await?.lease_time_to_live(request).await;
     let reply = reply.map_err(unreachable)?.into_inner();
@@ -154,10 +155,10 @@ async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> Done {
     let base64 = |key: &bytes::Bytes| {
         format!("\"{}\"", base64::engine::general_purpose::STANDARD.encode(key))
     };
-    ctl.print(&Forms {
-        simple: &|page| {
+    ctl.print(&Renderings {
+        simple: &|out| {
             if granted == 0 && ttl == -1 {
-                return page.line(format_args!("lease {id:016x} already expired"));
+                return out.line(format_args!("lease {id:016x} already expired"));
             }
             let keys = match keys {
                 true => format!(
@@ -166,14 +167,14 @@ async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> Done {
                 ),
                 false => String::new(),
             };
-            page.line(format_args!(
+            out.line(format_args!(
                 "lease {id:016x} granted with TTL({granted}s), remaining({ttl}s){keys}"
             ));
         },
-        fields: Some(&|page| {
-            id_fields(page, &reply.header, id, ttl);
-            page.field("GrantedTTL", granted);
-            reply.keys.iter().for_each(|key| page.quoted("Key", key));
+        fields: Some(&|out| {
+            id_fields(out, &reply.header, id, ttl);
+            out.field("GrantedTTL", granted);
+            reply.keys.iter().for_each(|key| out.quoted("Key", key));
         }),
         json: Some(json(
             &reply.header,
@@ -194,20 +195,21 @@ async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> Done {
     })
 }
 
-async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> Done {
+async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> CommandResult {
     let mut until = Instant::now();
     loop {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let reply = match ctl.renew(id).await {
-            // An election, or a member that is started again: the lease is still there.
+            // Retry until the TTL runs out, because the lease survives an election or a member's
+            // restart.
             Err(_) if Instant::now() < until => {
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             reply => reply?,
         };
         let ttl = reply.ttl;
-        until = asked + Duration::from_secs(ttl.unsigned_abs());
+        until = sent_at + Duration::from_secs(ttl.unsigned_abs());
         if ttl <= 0 && once {
             return Err(Failure::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
         }
@@ -217,9 +219,9 @@ async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> Done {
             }
             return Ok(());
         }
-        ctl.print(&Forms {
-            simple: &|page| page.line(format_args!("lease {id:016x} keepalived with TTL({ttl})")),
-            fields: Some(&|page| id_fields(page, &reply.header, id, ttl)),
+        ctl.print(&Renderings {
+            simple: &|out| out.line(format_args!("lease {id:016x} keepalived with TTL({ttl})")),
+            fields: Some(&|out| id_fields(out, &reply.header, id, ttl)),
             json: Some(json(&reply.header, &[("ID", id.to_string()), ("TTL", ttl.to_string())])),
             ..Default::default()
         })?;
@@ -231,17 +233,17 @@ async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> Done {
 }
 
 impl Ctl {
-    /// A TTL of 0 says that there is no such lease any more.
+    /// Renews the lease once. A TTL of 0 in the response means that the lease no longer exists.
     pub async fn renew(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Failure> {
-        let asked = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-        let told = self.leases().await?.lease_keep_alive(asked).await.map_err(unreachable)?;
-        let mut told = told.into_inner();
-        let reply = tokio::time::timeout(self.connection.command_timeout, told.next());
+        let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+        let response = self.leases().await?.lease_keep_alive(requests).await.map_err(unreachable)?;
+        let mut response = response.into_inner();
+        let reply = tokio::time::timeout(self.connection.command_timeout, response.next());
         let reply = reply.await.map_err(|_| "context deadline exceeded".to_string())?;
         Ok(reply.transpose().map_err(unreachable)?.unwrap_or_default())
     }
 
-    pub async fn leases(&self) -> Result<LeaseClient<Asker>, Failure> {
+    pub async fn leases(&self) -> Result<LeaseClient<ClientChannel>, Failure> {
         Ok(LeaseClient::new(self.member().await?))
     }
 }

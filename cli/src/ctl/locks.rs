@@ -1,8 +1,9 @@
-//! `lock` and `elect`: something that is held as long as its lease, which is kept alive beside it.
+//! The `lock` and `elect` commands. The lock or leadership is tied to a lease, which is kept alive
+//! while it is held.
 
-use super::connect::RETRY;
-use super::page::Forms;
-use super::{Asker, Ctl, Done, Failure, interrupted};
+use super::connect::RETRY_DELAY;
+use super::page::Renderings;
+use super::{ClientChannel, Ctl, CommandResult, Failure, interrupted};
 use bytes::Bytes;
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
@@ -18,7 +19,7 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 use tokio_stream::StreamExt as _;
 
-/// Of an election's lease, in seconds.
+/// TTL of an election's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
 
 #[derive(Args)]
@@ -41,18 +42,19 @@ pub struct Elect {
     listen: bool,
 }
 
-/// A lease and the connection that it is used by.
+/// A lease, and the connection on which the lock or campaign request is sent.
 struct Session {
-    member: Asker,
+    member: ClientChannel,
     lease: i64,
     ttl: i64,
-    /// Whether it has what it waits for.
+    /// Whether the lock has been acquired or the election won.
     has_won: Cell<bool>,
 }
 
 impl Session {
     async fn begin(ctl: &Ctl, ttl: i64) -> Result<Session, Failure> {
-        // Others may hold what is wanted for long.
+        // Use a connection without a timeout, because another client may hold the lock for a long
+        // time.
         let member = ctl.connection.any_stream().await?;
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         let granted = LeaseClient::new(member.clone()).lease_grant(request).await?.into_inner();
@@ -60,35 +62,37 @@ impl Session {
         Ok(Session { member, lease: granted.id, ttl: granted.ttl, has_won })
     }
 
-    /// Somebody has had enough, be it of holding or of waiting.
-    fn interrupted(&self) -> Done {
+    /// Returns the command's result after an interrupt: success if it held the lock or leadership,
+    /// and an error if it was still waiting.
+    fn interrupted(&self) -> CommandResult {
         match self.has_won.get() {
             true => Ok(()),
             false => Err(Failure::new(1, "context canceled")),
         }
     }
 
-    /// Keeps the lease alive, and ends when it is over: others may have what hangs on it.
-    async fn lost(&self, ctl: &Ctl) {
+    /// Keeps the lease alive, and returns once the lease may have expired. Another client may then
+    /// hold the lock or leadership.
+    async fn keep_alive_until_lost(&self, ctl: &Ctl) {
         let ttl = Duration::from_secs(self.ttl.unsigned_abs());
         let (mut until, mut pause) = (Instant::now() + ttl, ttl / 3);
         while Instant::now() < until {
             tokio::time::sleep(pause).await;
-            let asked = Instant::now();
-            let left = until.saturating_duration_since(asked);
+            let sent_at = Instant::now();
+            let left = until.saturating_duration_since(sent_at);
             match tokio::time::timeout(left, ctl.renew(self.lease)).await {
-                Ok(Ok(told)) if told.ttl <= 0 => return,
-                Ok(Ok(_)) => (until, pause) = (asked + ttl, ttl / 3),
-                Ok(Err(_)) => pause = RETRY,
+                Ok(Ok(response)) if response.ttl <= 0 => return,
+                Ok(Ok(_)) => (until, pause) = (sent_at + ttl, ttl / 3),
+                Ok(Err(_)) => pause = RETRY_DELAY,
                 Err(_) => return,
             }
         }
     }
 
-    /// Whatever hangs on the lease goes with it.
+    /// Revokes the lease, which releases the lock or leadership.
     async fn end(&self, ctl: &Ctl) {
         let request = pb::LeaseRevokeRequest { id: self.lease };
-        // It ends by itself if this does not arrive.
+        // Errors are ignored, because the lease expires by itself.
         if let Ok(mut leases) = ctl.leases().await {
             let _ = leases.lease_revoke(request).await;
         }
@@ -102,15 +106,15 @@ impl Session {
     }
 }
 
-fn print(ctl: &Ctl, reply: &pb::RangeResponse) -> Done {
-    ctl.print(&Forms {
-        fields: Some(&|page| page.range_fields(reply)),
-        ..Forms::of(reply, &|page| page.range(reply))
+fn print(ctl: &Ctl, reply: &pb::RangeResponse) -> CommandResult {
+    ctl.print(&Renderings {
+        fields: Some(&|out| out.range_fields(reply)),
+        ..Renderings::of(reply, &|out| out.range(reply))
     })
 }
 
 impl Lock {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let [name, exec @ ..] = &self.args[..] else {
             return Err(Failure::usage(
                 "lock takes a lock name argument and an optional command to execute",
@@ -121,7 +125,7 @@ impl Lock {
         let stop = async {
             interrupted.await;
             if session.has_won.get() && !exec.is_empty() {
-                // The command was told as well, and decides.
+                // A terminal also sends the signal to the child, which decides whether to exit.
                 std::future::pending().await
             }
         };
@@ -133,29 +137,29 @@ impl Lock {
         done
     }
 
-    async fn hold(&self, ctl: &Ctl, session: &Session, name: &str, exec: &[String]) -> Done {
+    async fn hold(&self, ctl: &Ctl, session: &Session, name: &str, exec: &[String]) -> CommandResult {
         let request = LockRequest { name: name.to_string().into(), lease: session.lease };
         let mut client = LockClient::new(session.member.clone());
         let locked = biased_select! {
             locked = client.lock(request) => locked?.into_inner(),
-            () = session.lost(ctl) => return Err(expired()),
+            () = session.keep_alive_until_lost(ctl) => return Err(expired()),
         };
         session.has_won.set(true);
         let [program, args @ ..] = exec else {
             if session.print(ctl, &locked.key).await?.kvs.is_empty() {
                 return Err(Failure::new(1, "lock lost on init"));
             }
-            session.lost(ctl).await;
+            session.keep_alive_until_lost(ctl).await;
             return Err(expired());
         };
         let mut command = Command::new(program);
         command.args(args).env("ETCD_LOCK_KEY", String::from_utf8_lossy(&locked.key).as_ref());
         command.env("ETCD_LOCK_REV", locked.header.unwrap_or_default().revision.to_string());
-        // It holds the lock until it has ended, whoever is interrupted.
+        // The lock is held until the child process exits, even after an interrupt.
         let mut running = std::pin::pin!(run(command));
         let ended = biased_select! {
             ended = running.as_mut() => ended?,
-            () = session.lost(ctl) => {
+            () = session.keep_alive_until_lost(ctl) => {
                 eprintln!("session expired: the lock is lost, and another client may acquire it \
                            while the command is still running");
                 running.await?
@@ -172,23 +176,23 @@ fn expired() -> Failure {
     Failure::new(1, "session expired")
 }
 
-/// Runs a command and lets other work go on meanwhile.
+/// Runs a child process and waits for it without blocking the async runtime.
 async fn run(mut command: Command) -> Result<ExitStatus, Failure> {
     let mut child = command.spawn().map_err(|error| Failure::new(1, error.to_string()))?;
-    let (tell, ended) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || tell.send(child.wait()));
+    let (sender, ended) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || sender.send(child.wait()));
     let ended = ended.await.map_err(|_| Failure::new(1, "cannot get the command's exit status"))?;
     ended.map_err(|error| Failure::new(1, error.to_string()))
 }
 
 impl Elect {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let interrupted = interrupted()?;
         match (&self.args[..], self.listen) {
             ([name], true) => {
-                let look = observe(ctl, name);
+                let observing = observe(ctl, name);
                 biased_select! {
-                    done = look => done,
+                    done = observing => done,
                     () = interrupted => Ok(()),
                 }
             }
@@ -202,15 +206,15 @@ impl Elect {
     }
 }
 
-async fn observe(ctl: &Ctl, name: &str) -> Done {
+async fn observe(ctl: &Ctl, name: &str) -> CommandResult {
     let mut client = ElectionClient::new(ctl.connection.any_stream().await?);
     let request = LeaderRequest { name: name.to_string().into() };
     let mut leaders = client.observe(request).await?.into_inner();
-    while let Some(told) = leaders.next().await {
-        let told = told?;
-        let kvs: Vec<_> = told.kv.into_iter().collect();
+    while let Some(response) = leaders.next().await {
+        let response = response?;
+        let kvs: Vec<_> = response.kv.into_iter().collect();
         let reply =
-            pb::RangeResponse { header: told.header, count: kvs.len() as i64, kvs, more: false };
+            pb::RangeResponse { header: response.header, count: kvs.len() as i64, kvs, more: false };
         print(ctl, &reply)?;
     }
     Err(Failure::new(1, "elect: observer lost"))
@@ -221,7 +225,7 @@ async fn campaign(
     name: &str,
     proposal: &str,
     interrupted: impl Future<Output = ()>,
-) -> Done {
+) -> CommandResult {
     let session = Session::begin(ctl, ELECTION_TTL).await?;
     let mut client = ElectionClient::new(session.member.clone());
     let leading = async {
@@ -234,10 +238,10 @@ async fn campaign(
     };
     let done = biased_select! {
         done = leading => done,
-        () = session.lost(ctl) => Err(expired()),
+        () = session.keep_alive_until_lost(ctl) => Err(expired()),
         () = interrupted => session.interrupted(),
     };
-    // Whoever is next leads as soon as the key is gone.
+    // Revoking the lease deletes the key, so the next candidate becomes leader at once.
     session.end(ctl).await;
     done
 }

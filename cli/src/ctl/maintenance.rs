@@ -1,8 +1,8 @@
-//! `alarm`, `defrag` and `downgrade`.
+//! The `alarm`, `defrag` and `downgrade` commands.
 
 use super::endpoints::alarm_name;
-use super::page::Forms;
-use super::{Asker, Ctl, Done, Failure};
+use super::page::Renderings;
+use super::{ClientChannel, Ctl, CommandResult, Failure};
 use crate::progress::Progress;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
@@ -49,7 +49,7 @@ pub enum Downgrade {
 }
 
 impl Alarm {
-    pub async fn run(self, ctl: &Ctl) -> Done {
+    pub async fn run(self, ctl: &Ctl) -> CommandResult {
         let mut member = ctl.maintenance().await?;
         let reply = member.alarm(pb::AlarmRequest::default()).await?.into_inner();
         let reply = match self {
@@ -64,18 +64,18 @@ impl Alarm {
                 gone
             }
         };
-        ctl.print(&Forms {
-            fields: Some(&|page| {
-                page.header(&reply.header);
+        ctl.print(&Renderings {
+            fields: Some(&|out| {
+                out.header(&reply.header);
                 for alarm in &reply.alarms {
-                    page.id("MemberID", alarm.member_id);
-                    page.field("AlarmType", alarm_name(alarm.alarm));
-                    page.line(format_args!(""));
+                    out.id("MemberID", alarm.member_id);
+                    out.field("AlarmType", alarm_name(alarm.alarm));
+                    out.line(format_args!(""));
                 }
             }),
-            ..Forms::of(&reply, &|page| {
+            ..Renderings::of(&reply, &|out| {
                 for pb::AlarmMember { member_id, alarm } in &reply.alarms {
-                    page.line(format_args!("memberID:{member_id} alarm:{} ", alarm_name(*alarm)));
+                    out.line(format_args!("memberID:{member_id} alarm:{} ", alarm_name(*alarm)));
                 }
             })
         })
@@ -83,7 +83,7 @@ impl Alarm {
 }
 
 impl Defrag {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let mut code = 0;
         for endpoint in ctl.endpoints(self.cluster).await? {
             let (begun, progress) = (Instant::now(), Progress::of_steps("defrag", 0));
@@ -111,7 +111,7 @@ impl Defrag {
 }
 
 impl Downgrade {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let version = |args: &[String]| match args {
             [] => Err(Failure::usage("TARGET_VERSION not provided")),
             [version] if version.is_empty() => Err(Failure::usage("target version not provided")),
@@ -125,15 +125,15 @@ impl Downgrade {
         };
         let request = pb::DowngradeRequest { action: action as i32, version };
         let reply = ctl.maintenance().await?.downgrade(request).await?.into_inner();
-        ctl.print(&Forms::of(&reply, &|page| {
+        ctl.print(&Renderings::of(&reply, &|out| {
             let version = &reply.version;
-            page.line(format_args!("Downgrade {what} success, cluster version {version}"));
+            out.line(format_args!("Downgrade {what} success, cluster version {version}"));
         }))
     }
 }
 
 impl Ctl {
-    pub async fn maintenance(&self) -> Result<MaintenanceClient<Asker>, Failure> {
+    pub async fn maintenance(&self) -> Result<MaintenanceClient<ClientChannel>, Failure> {
         Ok(MaintenanceClient::new(self.member().await?))
     }
 }

@@ -1,8 +1,8 @@
-//! `member` and `move-leader`.
+//! The `member` and `move-leader` commands.
 
 use super::keys::is_serializable;
-use super::page::{Answer, Forms, Page, Table};
-use super::{Asker, Ctl, Done, Failure, member_id};
+use super::page::{Printable, Renderings, Printer, Table};
+use super::{ClientChannel, Ctl, CommandResult, Failure, member_id};
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -73,7 +73,7 @@ fn urls(typed: &str) -> Result<Vec<String>, Failure> {
 }
 
 impl Member {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         match self {
             Member::List { consistency } => list_members(ctl, is_serializable(consistency)?).await,
             Member::Add { args, peer_urls, learner } => add(ctl, args, peer_urls, *learner).await,
@@ -99,17 +99,17 @@ impl Member {
     }
 }
 
-fn changed(ctl: &Ctl, id: u64, how: &str, reply: &dyn Answer) -> Done {
+fn changed(ctl: &Ctl, id: u64, how: &str, reply: &dyn Printable) -> CommandResult {
     let cluster = reply.header().unwrap_or_default().cluster_id;
-    ctl.print(&Forms {
+    ctl.print(&Renderings {
         json: in_hex(ctl, reply),
-        ..Forms::of(reply, &|page| {
-            page.line(format_args!("Member {id:16x} {how} cluster {cluster:16x}"));
+        ..Renderings::of(reply, &|out| {
+            out.line(format_args!("Member {id:16x} {how} cluster {cluster:16x}"));
         })
     })
 }
 
-async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> Done {
+async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> CommandResult {
     let name = match args {
         [] => return Err(Failure::usage("member name not provided")),
         [name] => name,
@@ -123,24 +123,24 @@ async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> D
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
     let reply = ctl.cluster().await?.member_add(request).await?.into_inner();
     let new = reply.member.clone().unwrap_or_default();
-    let simple = |page: &mut Page| {
+    let simple = |out: &mut Printer| {
         let how = if new.is_learner { "as learner to" } else { "to" };
         let cluster = reply.header.unwrap_or_default().cluster_id;
-        page.line(format_args!("Member {:16x} added {how} cluster {cluster:16x}\n", new.id));
+        out.line(format_args!("Member {:16x} added {how} cluster {cluster:16x}\n", new.id));
         let entry = |member: &pb::Member| {
             let name = if member.id == new.id { name } else { &member.name };
             member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
         };
         let all: Vec<String> = reply.members.iter().flat_map(entry).collect();
-        page.line(format_args!("ETCD_NAME=\"{name}\""));
-        page.line(format_args!("ETCD_INITIAL_CLUSTER=\"{}\"", all.join(",")));
-        page.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS=\"{peer_urls}\""));
-        page.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""));
+        out.line(format_args!("ETCD_NAME=\"{name}\""));
+        out.line(format_args!("ETCD_INITIAL_CLUSTER=\"{}\"", all.join(",")));
+        out.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS=\"{peer_urls}\""));
+        out.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""));
     };
-    ctl.print(&Forms { json: in_hex(ctl, &reply), ..Forms::of(&reply, &simple) })
+    ctl.print(&Renderings { json: in_hex(ctl, &reply), ..Renderings::of(&reply, &simple) })
 }
 
-async fn list_members(ctl: &Ctl, is_serializable: bool) -> Done {
+async fn list_members(ctl: &Ctl, is_serializable: bool) -> CommandResult {
     let request = pb::MemberListRequest { linearizable: !is_serializable };
     let reply = ctl.cluster().await?.member_list(request).await?.into_inner();
     let row = |member: &pb::Member| {
@@ -155,26 +155,26 @@ async fn list_members(ctl: &Ctl, is_serializable: bool) -> Done {
     };
     let names = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
     let table: Table<'_> = (&names, reply.members.iter().map(row).collect());
-    ctl.print(&Forms {
-        fields: Some(&|page| {
-            page.header(&reply.header);
+    ctl.print(&Renderings {
+        fields: Some(&|out| {
+            out.header(&reply.header);
             for member in &reply.members {
-                page.id("ID", member.id);
-                page.quoted("Name", &member.name);
-                member.peer_ur_ls.iter().for_each(|url| page.quoted("PeerURL", url));
-                member.client_ur_ls.iter().for_each(|url| page.quoted("ClientURL", url));
-                page.field("IsLearner", member.is_learner);
-                page.line(format_args!(""));
+                out.id("ID", member.id);
+                out.quoted("Name", &member.name);
+                member.peer_ur_ls.iter().for_each(|url| out.quoted("PeerURL", url));
+                member.client_ur_ls.iter().for_each(|url| out.quoted("ClientURL", url));
+                out.field("IsLearner", member.is_learner);
+                out.line(format_args!(""));
             }
         }),
         json: in_hex(ctl, &reply),
         table: Some(&table),
-        ..Forms::of(&reply, &|page| page.rows(&table))
+        ..Renderings::of(&reply, &|out| out.rows(&table))
     })
 }
 
-/// With `--hex`, ids are text.
-fn in_hex(ctl: &Ctl, reply: &dyn Answer) -> Option<String> {
+/// With `--hex` and `-w json`, returns the reply as JSON with its IDs as hexadecimal strings.
+fn in_hex(ctl: &Ctl, reply: &dyn Printable) -> Option<String> {
     if !ctl.hex || ctl.write_out != "json" {
         return None;
     }
@@ -193,12 +193,12 @@ fn in_hex(ctl: &Ctl, reply: &dyn Answer) -> Option<String> {
 }
 
 impl MoveLeader {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let [target] = &self.args[..] else {
             return Err(Failure::usage("move-leader command needs 1 argument"));
         };
         let target_id = member_id(target).map_err(Failure::usage)?;
-        let endpoints = ctl.connection.all().await?;
+        let endpoints = ctl.connection.resolve_endpoints().await?;
         for endpoint in &endpoints {
             let mut member = MaintenanceClient::new(ctl.connection.channel(endpoint).await?);
             let status = member.status(pb::StatusRequest {}).await?.into_inner();
@@ -207,8 +207,8 @@ impl MoveLeader {
                 continue;
             }
             let reply = member.move_leader(pb::MoveLeaderRequest { target_id }).await?.into_inner();
-            return ctl.print(&Forms::of(&reply, &|page| {
-                page.line(format_args!("Leadership transferred from {leader:x} to {target_id:x}"));
+            return ctl.print(&Renderings::of(&reply, &|out| {
+                out.line(format_args!("Leadership transferred from {leader:x} to {target_id:x}"));
             }));
         }
         Err(Failure::usage(format!("no leader endpoint given at [{}]", endpoints.join(" "))))
@@ -216,7 +216,7 @@ impl MoveLeader {
 }
 
 impl Ctl {
-    pub async fn cluster(&self) -> Result<ClusterClient<Asker>, Failure> {
+    pub async fn cluster(&self) -> Result<ClusterClient<ClientChannel>, Failure> {
         Ok(ClusterClient::new(self.member().await?))
     }
 }

@@ -1,10 +1,11 @@
-//! `make-mirror`: all keys to another cluster, and from then on every change, a revision as a txn.
+//! The `make-mirror` command. It copies all keys to another cluster and then replays every change,
+//! each revision as one transaction.
 
 use super::connect::{Connection, Secret};
 use super::keys::{self, Pages};
 use super::password::Input;
 use super::watch::{COMPACTED, Watches};
-use super::{Asker, Ctl, Done, Failure};
+use super::{ClientChannel, Ctl, CommandResult, Failure};
 use bytes::Bytes;
 use clap::{ArgAction, Args};
 use quorate::api::proto::etcdserverpb as pb;
@@ -16,10 +17,11 @@ use quorate::io::biased_select;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Of keys and values in one txn while all are copied: half of what etcd takes.
+/// Maximum size of the keys and values in one transaction of the initial copy: half of etcd's
+/// default request limit.
 const TXN_BYTES: usize = 768 << 10;
-/// Between two lines with how many keys were copied.
-const TELL_EVERY: Duration = Duration::from_secs(30);
+/// Interval between output lines with the number of keys copied.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub struct MakeMirror {
@@ -62,17 +64,17 @@ pub struct MakeMirror {
     dest_password: Option<Secret>,
 }
 
-/// The other cluster, and how keys are called there.
+/// The connection to the destination cluster, and the mapping of key prefixes.
 struct Mirror<'a> {
-    there: Connection,
-    client: KvClient<Asker>,
+    dest: Connection,
+    client: KvClient<ClientChannel>,
     prefix: &'a [u8],
     dest_prefix: &'a [u8],
     copied: u64,
 }
 
 impl MakeMirror {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let [destination] = &self.args[..] else {
             return Err(Failure::usage("make-mirror takes one destination argument"));
         };
@@ -81,7 +83,7 @@ impl MakeMirror {
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
-        let mut there = Connection {
+        let mut dest = Connection {
             endpoints: vec![destination.clone()],
             cacert: self.dest_cacert.clone(),
             cert_file: self.dest_cert.clone(),
@@ -93,14 +95,14 @@ impl MakeMirror {
             command_timeout: ctl.connection.command_timeout,
             ..Connection::default()
         };
-        there.ask_password("Destination Password: ", Input::Free)?;
+        dest.ask_password("Destination Password: ", Input::Free)?;
         let dest_prefix = match (&self.dest_prefix[..], self.no_dest_prefix) {
             ("", false) => &self.prefix,
             (given, _) => given,
         };
         let mut mirror = Mirror {
-            client: KvClient::new(there.any().await?),
-            there,
+            client: KvClient::new(dest.any().await?),
+            dest,
             prefix: self.prefix.as_bytes(),
             dest_prefix: dest_prefix.as_bytes(),
             copied: 0,
@@ -110,26 +112,26 @@ impl MakeMirror {
         self.follow(ctl, &mut mirror, first).await
     }
 
-    /// Everything as it is at one revision, which is returned.
+    /// Copies all keys as of one revision, and returns that revision.
     async fn copy_all(&self, ctl: &Ctl, mirror: &mut Mirror<'_>) -> Result<i64, Failure> {
         let mut pages = Pages::new(ctl, "make-mirror", self.prefix.clone().into()).await?;
         while let Some(page) = pages.next().await? {
-            let (mut some, mut bytes) = (Vec::new(), 0);
+            let (mut batch, mut bytes) = (Vec::new(), 0);
             for kv in page.kvs {
                 let length = kv.key.len() + kv.value.len();
-                if some.len() >= self.max_txn_ops.max(1) || bytes + length > TXN_BYTES {
-                    mirror.apply(&std::mem::take(&mut some)).await?;
+                if batch.len() >= self.max_txn_ops.max(1) || bytes + length > TXN_BYTES {
+                    mirror.apply(&std::mem::take(&mut batch)).await?;
                     bytes = 0;
                 }
                 bytes += length;
-                some.push(Event { kv: Some(kv), ..Default::default() });
+                batch.push(Event { kv: Some(kv), ..Default::default() });
             }
-            mirror.apply(&some).await?;
+            mirror.apply(&batch).await?;
         }
         Ok(pages.revision)
     }
 
-    async fn follow(&self, ctl: &Ctl, mirror: &mut Mirror<'_>, start_revision: i64) -> Done {
+    async fn follow(&self, ctl: &Ctl, mirror: &mut Mirror<'_>, start_revision: i64) -> CommandResult {
         let (key, range_end) = keys::range(&[self.prefix.clone().into()], true, false)?;
         let mut watches = Watches::new(ctl);
         watches.add(pb::WatchCreateRequest {
@@ -138,26 +140,26 @@ impl MakeMirror {
             start_revision,
             ..Default::default()
         });
-        let mut tell = tokio::time::interval(TELL_EVERY);
-        tell.tick().await;
+        let mut report_timer = tokio::time::interval(REPORT_INTERVAL);
+        report_timer.tick().await;
         loop {
-            let told = biased_select! {
-                told = watches.next() => told?,
-                _ = tell.tick() => {
+            let response = biased_select! {
+                response = watches.next() => response?,
+                _ = report_timer.tick() => {
                     say!("{}", mirror.copied);
                     continue;
                 },
             };
-            if told.compact_revision != 0 {
+            if response.compact_revision != 0 {
                 return Err(Failure::new(1, COMPACTED));
             }
-            if told.canceled {
-                return Err(Failure::new(1, told.cancel_reason));
+            if response.canceled {
+                return Err(Failure::new(1, response.cancel_reason));
             }
             let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
-            for one in told.events.chunk_by(|a, b| revision(a) == revision(b)) {
-                for some in one.chunks(self.max_txn_ops.max(1)) {
-                    mirror.apply(some).await?;
+            for one in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
+                for batch in one.chunks(self.max_txn_ops.max(1)) {
+                    mirror.apply(batch).await?;
                 }
             }
         }
@@ -165,7 +167,7 @@ impl MakeMirror {
 }
 
 impl Mirror<'_> {
-    async fn apply(&mut self, events: &[Event]) -> Done {
+    async fn apply(&mut self, events: &[Event]) -> CommandResult {
         if events.is_empty() {
             return Ok(());
         }
@@ -188,8 +190,9 @@ impl Mirror<'_> {
         let success = events.iter().map(request).collect();
         let txn = pb::TxnRequest { success, ..Default::default() };
         if self.client.txn(txn.clone()).await.is_err() {
-            // The member may have gone, or the token be too old. What is written twice is the same.
-            self.client = KvClient::new(self.there.any().await?);
+            // Reconnect and retry once, because the member may be down or the token may have
+            // expired. The transaction is idempotent.
+            self.client = KvClient::new(self.dest.any().await?);
             self.client.txn(txn).await?;
         }
         self.copied += events.len() as u64;

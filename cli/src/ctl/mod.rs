@@ -1,10 +1,11 @@
-//! `quoratectl`: what one does with a running cluster. Commands, flags, output and exit codes are those of
+//! `quoratectl`, the client for a running cluster. Its commands, flags, output and exit codes match
 //! etcdctl 3.6.
 //!
-//! This file is the table of commands and what they all use. A command is in the file that is named after
-//! what it is about; how its answer looks is beside it.
+//! This file has the list of commands and their shared helpers. Each group of commands is
+//! implemented in its own file, together with its output formatting.
 
-/// `println!` for readers that may have gone away: then the command ends, and without a word.
+/// Like `println!`, but returns from the calling function on an error. If the pipe is closed, the
+/// command exits silently.
 macro_rules! say {
     ($($text:tt)*) => {
         $crate::ctl::say_line(format_args!($($text)*))?
@@ -41,8 +42,8 @@ use super::{Exit, command_line, examples, manual, terminal};
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use connect::{Asker, Connection};
-use page::{Answer, Format, Forms};
+use connect::{ClientChannel, Connection};
+use page::{Printable, Format, Renderings};
 use password::Input;
 use quorate::io::biased_select;
 use std::ffi::{OsStr, OsString};
@@ -52,7 +53,7 @@ use std::pin::Pin;
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::{Code, Status};
 
-// etcdctl's exit codes; 1 is everything else.
+// etcdctl's exit codes. Any other error exits with 1.
 const BAD_CONNECTION: u8 = 2;
 const INVALID_INPUT: u8 = 3;
 const UNSUPPORTED: u8 = 4;
@@ -74,7 +75,7 @@ Every global option can also be set by an environment variable, such as ETCDCTL_
 #[command(name = "quoratectl", after_help = EXAMPLES)]
 #[command(about = "Command-line client for a running Quorate or etcd cluster")]
 #[command(infer_subcommands = true)]
-struct Typed {
+struct Cli {
     #[command(flatten)]
     ctl: Ctl,
     #[command(subcommand)]
@@ -185,14 +186,14 @@ enum Snapshot {
     File(SnapshotFile),
 }
 
-/// Why a command ends early: its exit code, and what it says after `Error: `.
+/// The error of a failed command: its exit code, and the text to print after `Error: `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     code: u8,
     pub text: String,
 }
 
-type Done = Result<(), Failure>;
+type CommandResult = Result<(), Failure>;
 
 impl Failure {
     fn new(code: u8, text: impl Into<String>) -> Failure {
@@ -201,13 +202,13 @@ impl Failure {
     fn usage(text: impl Into<String>) -> Failure {
         Failure::new(BAD_ARGS, text)
     }
-    /// All was said already.
+    /// Returns a failure without a message, for an error that has already been printed.
     fn silent(code: u8) -> Failure {
         Failure::new(code, "")
     }
 }
 
-fn say_line(line: Arguments<'_>) -> Done {
+fn say_line(line: Arguments<'_>) -> CommandResult {
     use std::io::Write as _;
     writeln!(std::io::stdout(), "{}", terminal::for_output(line.to_string())).map_err(Failure::from)
 }
@@ -233,14 +234,14 @@ impl From<Failure> for String {
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Failure {
         match error.kind() {
-            // Whoever reads has seen enough, as `head` does.
+            // The reader has closed the pipe, as `head` does, which is not an error.
             std::io::ErrorKind::BrokenPipe => Failure::silent(0),
             _ => Failure::new(IO, error.to_string()),
         }
     }
 }
 
-/// A status in the words of etcd's clients.
+/// Formats a gRPC status in the same way as etcd's client.
 pub(super) fn text(status: Status) -> String {
     let (code, message) = (status.code(), status.message());
     let closed = connect::why_closed(&status).unwrap_or_default();
@@ -253,30 +254,31 @@ pub(super) fn text(status: Status) -> String {
     }
 }
 
-/// Runs the command line (program name first) and says how the process should end.
+/// Runs a command line, which starts with the program name, and returns the exit code and final
+/// output.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quoratectl");
-    let typed: Typed = match read(command(), args) {
-        Ok(typed) => typed,
+    let cli: Cli = match read(command(), args) {
+        Ok(cli) => cli,
         Err(exit) => return exit,
     };
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     unknown_variables(variables).iter().for_each(|line| eprintln!("{line}"));
-    match typed.run(&version) {
+    match cli.run(&version) {
         Ok(()) => Exit::print(""),
         Err(Failure { code, text }) if text.is_empty() => Exit::fail(code, ""),
         Err(Failure { code, text }) => Exit::fail(code, format!("Error: {text}\n")),
     }
 }
 
-/// For its manual.
+/// Returns the clap definition of `quoratectl`, including its examples.
 pub fn command() -> clap::Command {
-    examples::added(Typed::command(), examples::CTL)
+    examples::add_examples(Cli::command(), examples::CTL)
 }
 
-/// A warning for each variable that looks as if it were meant for this tool, and is not read.
+/// Returns a warning for each `ETCDCTL_*` environment variable that the tool does not read.
 fn unknown_variables(set: impl Iterator<Item = String>) -> Vec<String> {
-    let command = Typed::command();
+    let command = Cli::command();
     let known = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
     let known: Vec<&str> =
         known.chain(["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"]).collect();
@@ -285,25 +287,26 @@ fn unknown_variables(set: impl Iterator<Item = String>) -> Vec<String> {
         let ours = name.replace("ETCDCTL_KEYSPACE", "QUORATE_KEYSPACE");
         format!(
             "Warning: ignoring unknown environment variable {name}{}",
-            meant(&ours, known.iter().copied())
+            suggestion(&ours, known.iter().copied())
         )
     };
     unknown.map(warning).collect()
 }
 
-/// The end of a sentence about a word that is not known.
-fn meant<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
+/// Returns the suffix `: did you mean X?` if a known word is close to `typed`, and otherwise an
+/// empty string.
+fn suggestion<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
     let nearest = known.map(|one| (strsim::damerau_levenshtein(typed, one), one)).min();
     let near = nearest.filter(|(distance, _)| *distance <= 2);
     near.map_or(String::new(), |(_, one)| format!(": did you mean {one}?"))
 }
 
-/// What a tool was asked for; or its help, or what is wrong with the line.
+/// Parses a tool's command line. Returns `Err` with the help text or the usage error to print.
 pub(super) fn read<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) -> Result<T, Exit> {
     let words = || args.iter().filter_map(|word| word.to_str());
     let at = || words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
     parse_as(tool.clone(), &args).map_err(|error| match error.get(ContextKind::InvalidSubcommand) {
-        // As in etcd's tools, a command without the word that has to follow is a question.
+        // As in etcd's tools, a missing subcommand prints the help and succeeds.
         _ if !error.use_stderr()
             || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand =>
         {
@@ -316,22 +319,22 @@ pub(super) fn read<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) 
             let at = at();
             let (typed, known) =
                 (typed.to_string(), at.get_subcommands().map(|one| one.get_name()));
-            let (name, meant) = (at.get_name(), meant(&typed, known));
-            Exit::fail(1, format!("Error: unknown command {typed:?} for {name:?}{meant}\n"))
+            let (name, suggestion) = (at.get_name(), suggestion(&typed, known));
+            Exit::fail(1, format!("Error: unknown command {typed:?} for {name:?}{suggestion}\n"))
         }
         _ => Exit::fail(1, error.to_string()),
     })
 }
 
-/// Reads a line that is typed within a command.
+/// Parses a line of input to `txn` or `watch --interactive`.
 fn parse<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
 ) -> Result<T, clap::Error> {
     parse_as(T::command(), args)
 }
 
-/// As Go's flags do, a switch takes a value if it is given one (`--prefix=false`), and the last
-/// of a repeated flag counts.
+/// Parses arguments by the rules of Go's flags: a boolean flag accepts a value (`--prefix=false`),
+/// and the last occurrence of a repeated flag wins.
 fn parse_as<T: FromArgMatches>(
     command: clap::Command,
     args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
@@ -339,7 +342,7 @@ fn parse_as<T: FromArgMatches>(
     fn with_values(command: clap::Command) -> clap::Command {
         let names: Vec<String> =
             command.get_subcommands().map(|one| one.get_name().to_string()).collect();
-        // An empty variable is an unset one, as in etcdctl.
+        // An empty variable counts as unset, as in etcdctl.
         let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
         let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
             true => arg.env(Resettable::Reset),
@@ -367,8 +370,8 @@ fn parse_as<T: FromArgMatches>(
     T::from_arg_matches(&with_values(command).args_override_self(true).try_get_matches_from(args)?)
 }
 
-impl Typed {
-    fn run(mut self, version: &str) -> Done {
+impl Cli {
+    fn run(mut self, version: &str) -> CommandResult {
         self.ctl.format = Format::named(&self.ctl.write_out)?;
         let input = match &self.command {
             Command::Version
@@ -434,8 +437,8 @@ impl Typed {
                 say!("{version}");
                 Ok(())
             }
-            Command::Completion(asked) => {
-                say!("{}", manual::completion_as_called(command(), asked.shell));
+            Command::Completion(completion) => {
+                say!("{}", manual::completion_as_called(command(), completion.shell));
                 Ok(())
             }
             Command::Options => {
@@ -447,38 +450,40 @@ impl Typed {
 }
 
 /// Prints the outcome of a command that is shared with `utl`.
-fn finish(exit: Exit) -> Done {
+fn finish(exit: Exit) -> CommandResult {
     let code = exit.code;
     exit.finish();
     if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
-/// Runs a command to its end. Each is a future of its own: one for all of them takes long to compile.
-fn wait_for(command: Pin<Box<dyn Future<Output = Done> + '_>>) -> Done {
+/// Runs a command to completion. Each command is a separate boxed future, because one future for
+/// all of them is slow to compile.
+fn wait_for(command: Pin<Box<dyn Future<Output = CommandResult> + '_>>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?.block_on(command)
 }
 
 impl Ctl {
-    fn print(&self, forms: &Forms<'_>) -> Done {
-        forms.print(self.format, self.hex)
+    fn print(&self, renderings: &Renderings<'_>) -> CommandResult {
+        renderings.print(self.format, self.hex)
     }
 
-    /// Prints an answer that says nothing but that it is done, for which there is a line.
-    fn told(&self, reply: &dyn Answer, line: Arguments<'_>) -> Done {
-        self.print(&Forms {
-            fields: Some(&|page| page.header(&reply.header())),
-            ..Forms::of(reply, &|page| page.line(line))
+    /// Prints a response that only acknowledges success. `line` is its text in the simple format.
+    fn print_ack(&self, reply: &dyn Printable, line: Arguments<'_>) -> CommandResult {
+        self.print(&Renderings {
+            fields: Some(&|out| out.header(&reply.header())),
+            ..Renderings::of(reply, &|out| out.line(line))
         })
     }
 
-    /// Some member, for answers that come within the command's time.
-    async fn member(&self) -> Result<Asker, Failure> {
+    /// Connects to any member. Requests on the channel time out after `--command-timeout`.
+    async fn member(&self) -> Result<ClientChannel, Failure> {
         self.connection.any().await
     }
 }
 
-/// Until somebody wants the command to end. From the first call on, signals do nothing else.
+/// Returns a future that completes on SIGINT or SIGTERM. After this call, those signals no longer
+/// kill the process.
 fn interrupted() -> Result<impl Future<Output = ()>, Failure> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -490,30 +495,30 @@ fn interrupted() -> Result<impl Future<Output = ()>, Failure> {
     })
 }
 
-/// A key or a value as it was typed, whatever its bytes are.
+/// A key or value from the command line, as raw bytes that need not be valid UTF-8.
 #[derive(Clone, Debug)]
-struct Typing(Vec<u8>);
+struct ByteArg(Vec<u8>);
 
-impl From<OsString> for Typing {
-    fn from(text: OsString) -> Typing {
+impl From<OsString> for ByteArg {
+    fn from(text: OsString) -> ByteArg {
         use std::os::unix::ffi::OsStringExt as _;
-        Typing(text.into_vec())
+        ByteArg(text.into_vec())
     }
 }
 
-impl From<String> for Typing {
-    fn from(text: String) -> Typing {
-        Typing(text.into_bytes())
+impl From<String> for ByteArg {
+    fn from(text: String) -> ByteArg {
+        ByteArg(text.into_bytes())
     }
 }
 
-impl std::fmt::Display for Typing {
+impl std::fmt::Display for ByteArg {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&String::from_utf8_lossy(&self.0))
     }
 }
 
-/// Members' and leases' ids are typed in hexadecimal.
+/// Parses a member ID, which is hexadecimal, like a lease ID.
 fn member_id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| not_a_number("ParseUint", text))
 }
@@ -527,7 +532,8 @@ fn not_a_number(what: &str, text: &str) -> String {
     format!("strconv.{what}: parsing {}: invalid syntax", super::go_text::quote(text.as_bytes()))
 }
 
-/// The end of the range of keys that begin with `prefix`: its last byte that can grow, grown.
+/// Returns the range end for all keys that start with `prefix`: the prefix up to its last byte
+/// below 0xff, with that byte incremented.
 fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let Some(last) = prefix.iter().rposition(|&byte| byte < 0xff) else { return vec![0] };
     let mut end = prefix[..=last].to_vec();
@@ -554,7 +560,7 @@ mod tests {
         assert_eq!(run(&["member", "lsit"]), Exit::fail(1, unknown));
         assert_eq!(run(&["lease"]).code, 0);
         assert_eq!(run(&["get", "a", "--dial-timeout=18446744073709551615"]).code, 1);
-        // Nobody listens at port 1.
+        // Nothing listens on port 1.
         assert_eq!(run(&["endpoint", "health"]).code, 1);
         for args in [&["get", "a", "--prefix=false"][..], &["compact", "3"]] {
             let exit = run(args);

@@ -1,7 +1,7 @@
-//! An answer in the form that `--write-out` asks for: lines, fields, JSON, a table, or the bytes that the
-//! server sent. Every form is etcdctl's, to the letter.
+//! Prints a response in the format that `--write-out` selects: simple lines, fields, JSON, a table
+//! or raw protobuf. Each format matches etcdctl's exactly.
 
-use super::{Done, Failure, UNSUPPORTED};
+use super::{CommandResult, Failure, UNSUPPORTED};
 use crate::{go_text, print, terminal};
 use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, SerializeOptions};
@@ -32,8 +32,9 @@ impl Format {
             _ => return Err(Failure::new(UNSUPPORTED, "unsupported output format")),
         })
     }
-    /// For commands that only speak to people.
-    pub fn check_text(self) -> Done {
+    /// Rejects every format except `simple` and `table`, for commands whose output is only for
+    /// people to read.
+    pub fn check_text(self) -> CommandResult {
         match self {
             Format::Simple | Format::Table => Ok(()),
             other => Format::refused(&format!("{other:?}").to_lowercase()),
@@ -44,67 +45,68 @@ impl Format {
     }
 }
 
-/// What an answer is in each form. What is left out etcdctl does not have either.
-pub struct Forms<'a> {
-    pub simple: &'a dyn Fn(&mut Page),
-    pub fields: Option<&'a dyn Fn(&mut Page)>,
-    /// In place of the message's own.
+/// The renderings of one response in each output format. A format is omitted if etcdctl does not
+/// support it for that command.
+pub struct Renderings<'a> {
+    pub simple: &'a dyn Fn(&mut Printer),
+    pub fields: Option<&'a dyn Fn(&mut Printer)>,
+    /// Custom JSON that replaces the JSON encoding of `message`.
     pub json: Option<String>,
-    pub message: Option<&'a dyn Answer>,
+    pub message: Option<&'a dyn Printable>,
     pub table: Option<&'a Table<'a>>,
 }
 
 pub type Table<'a> = (&'a [&'a str], Vec<Vec<String>>);
 
-impl Default for Forms<'_> {
+impl Default for Renderings<'_> {
     fn default() -> Self {
-        Forms { simple: &|_| {}, fields: None, json: None, message: None, table: None }
+        Renderings { simple: &|_| {}, fields: None, json: None, message: None, table: None }
     }
 }
 
-impl<'a> Forms<'a> {
-    pub fn of(message: &'a dyn Answer, simple: &'a dyn Fn(&mut Page)) -> Forms<'a> {
-        Forms { simple, message: Some(message), ..Forms::default() }
+impl<'a> Renderings<'a> {
+    pub fn of(message: &'a dyn Printable, simple: &'a dyn Fn(&mut Printer)) -> Renderings<'a> {
+        Renderings { simple, message: Some(message), ..Renderings::default() }
     }
 
-    pub fn print(&self, format: Format, is_hex: bool) -> Done {
-        let mut page = Page { out: Vec::new(), is_hex };
+    pub fn print(&self, format: Format, is_hex: bool) -> CommandResult {
+        let mut printer = Printer { out: Vec::new(), is_hex };
         match (format, self) {
-            (Format::Simple, _) => (self.simple)(&mut page),
-            (Format::Fields, Forms { fields: Some(fields), .. }) => fields(&mut page),
-            (Format::Json, Forms { json: Some(json), .. }) => page.json(json),
-            (Format::Json, Forms { message: Some(message), .. }) => page.json(&message.json()),
-            (Format::Protobuf, Forms { message: Some(message), json: None, .. }) => {
-                page.out = message.protobuf();
+            (Format::Simple, _) => (self.simple)(&mut printer),
+            (Format::Fields, Renderings { fields: Some(fields), .. }) => fields(&mut printer),
+            (Format::Json, Renderings { json: Some(json), .. }) => printer.json(json),
+            (Format::Json, Renderings { message: Some(message), .. }) => printer.json(&message.json()),
+            (Format::Protobuf, Renderings { message: Some(message), json: None, .. }) => {
+                printer.out = message.protobuf();
             }
-            (Format::Table, Forms { table: Some((names, rows)), .. }) => {
-                page.out = print::table(names, rows).into_bytes();
+            (Format::Table, Renderings { table: Some((names, rows)), .. }) => {
+                printer.out = print::table(names, rows).into_bytes();
             }
             (Format::Fields, _) => return Format::refused("fields"),
             (Format::Json, _) => return Format::refused("json"),
             (Format::Protobuf, _) => return Format::refused("protobuf"),
             (Format::Table, _) => return Format::refused("table"),
         }
-        page.print()
+        printer.print()
     }
 }
 
-/// Any message of `proto/`.
-pub trait Answer {
+/// A protobuf message that can be printed. Implemented for every message in `proto/`.
+pub trait Printable {
     fn json(&self) -> String;
     fn protobuf(&self) -> Vec<u8>;
 
-    /// Who has answered: the first field of every answer.
+    /// Returns the response header, which is the first field of every response.
     fn header(&self) -> Option<pb::ResponseHeader> {
-        // One that has nothing else.
+        // `CompactionResponse` has only a header, so decoding as that type skips all other fields.
         pb::CompactionResponse::decode(&self.protobuf()[..]).ok()?.header
     }
 }
 
-impl<M: Message + Name> Answer for M {
-    /// As Go writes it: numbers are numbers, whatever their size.
+impl<M: Message + Name> Printable for M {
+    /// Encodes the message as Go's JSON encoder does: 64-bit integers are numbers, not strings.
     fn json(&self) -> String {
-        let kind = descriptors().get_message_by_name(&M::full_name()).expect("a message of ours");
+        let kind = descriptors().get_message_by_name(&M::full_name()).expect("every message has a descriptor");
         let message = DynamicMessage::decode(kind, self.encode_to_vec().as_slice());
         let options = SerializeOptions::new()
             .stringify_64_bit_integers(false)
@@ -114,7 +116,7 @@ impl<M: Message + Name> Answer for M {
         message
             .expect("it was just encoded")
             .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
-            .expect("memory takes it");
+            .expect("writing to memory cannot fail");
         String::from_utf8(text).expect("JSON is text")
     }
     fn protobuf(&self) -> Vec<u8> {
@@ -122,7 +124,7 @@ impl<M: Message + Name> Answer for M {
     }
 }
 
-/// An object of values that are JSON already.
+/// Builds a JSON object from values that are already encoded as JSON.
 pub fn object(fields: &[(&str, String)]) -> String {
     let fields: Vec<String> =
         fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
@@ -137,28 +139,29 @@ pub fn json_text(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Text on its way to standard output.
-pub struct Page {
+/// A buffer of formatted output for standard output.
+pub struct Printer {
     out: Vec<u8>,
     is_hex: bool,
 }
 
-impl Page {
+impl Printer {
     pub fn line(&mut self, text: Arguments<'_>) {
-        writeln!(self.out, "{}", terminal::for_output(text.to_string())).expect("memory takes it");
+        writeln!(self.out, "{}", terminal::for_output(text.to_string())).expect("writing to memory cannot fail");
     }
     fn json(&mut self, text: &str) {
-        // Go's may stand in a web page.
+        // Go's JSON encoder escapes these characters, so that its output is safe in HTML.
         let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
         self.line(format_args!("{text}"));
     }
 
-    /// A key or a value on a line of its own: as it is, or as `\x` and two digits for each byte.
+    /// Writes a key or value on its own line: as raw bytes, or with `--hex` as `\xNN` for each
+    /// byte.
     pub fn bytes(&mut self, bytes: &[u8]) {
         match self.is_hex {
             true => bytes
                 .iter()
-                .for_each(|byte| write!(self.out, "\\x{byte:02x}").expect("memory takes it")),
+                .for_each(|byte| write!(self.out, "\\x{byte:02x}").expect("writing to memory cannot fail")),
             false => self.out.extend_from_slice(bytes),
         }
         self.out.push(b'\n');
@@ -197,18 +200,18 @@ impl Page {
     }
     pub fn rows(&mut self, (_, rows): &Table<'_>) {
         for row in rows.iter().map(|row| row.join(", ")) {
-            let row = if terminal::is_output() { go_text::escape_controls(&row, &[]) } else { row };
+            let row = if terminal::stdout_is_terminal() { go_text::escape_controls(&row, &[]) } else { row };
             self.line(format_args!("{row}"));
         }
     }
-    /// A table with headers on a terminal, and comma-separated rows for scripts.
+    /// Writes a table with headers on a terminal, and comma-separated rows for scripts.
     pub fn rows_or_table(&mut self, table: &Table<'_>) {
-        match terminal::is_output() {
+        match terminal::stdout_is_terminal() {
             true => self.out.extend(print::table(table.0, &table.1).bytes()),
             false => self.rows(table),
         }
     }
-    /// All of a pair. `before` is put in front of each name.
+    /// Writes all fields of a key-value pair, with `before` as a prefix of each field name.
     pub fn pair_fields(&mut self, before: &str, kv: &KeyValue) {
         self.quoted(&format!("{before}Key"), &kv.key);
         self.field(&format!("{before}CreateRevision"), kv.create_revision);
@@ -218,14 +221,14 @@ impl Page {
         self.lease(&format!("{before}Lease"), kv.lease);
     }
 
-    fn print(&self) -> Done {
+    fn print(&self) -> CommandResult {
         let mut out = std::io::stdout().lock();
         out.write_all(&self.out).and_then(|()| out.flush()).map_err(Failure::from)
     }
 }
 
-/// Answers about keys, which a txn has as well.
-impl Page {
+/// Formatting of KV responses, which `txn` also uses.
+impl Printer {
     pub fn range(&mut self, reply: &pb::RangeResponse) {
         reply.kvs.iter().for_each(|kv| self.pair(kv));
     }

@@ -1,4 +1,4 @@
-//! Asks for a password: at the terminal, or as a line of standard input if that is a pipe or a file.
+//! Reads a password from the terminal, or as a line of standard input if that is a pipe or a file.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     Free,
-    /// The terminal is asked if there is one.
+    /// The password is read from the terminal, if there is one.
     InUse,
 }
 

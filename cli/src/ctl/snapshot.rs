@@ -1,8 +1,9 @@
-//! `snapshot save`: the cluster's state into a file. A file that lacks keyspaces is kept, and is an error.
+//! The `snapshot save` command, which downloads the cluster's state into a file. If the snapshot
+//! lacks keyspaces, the file is kept but the command fails.
 
-use super::connect::Asker;
-use super::{Ctl, Done, Failure, INTERRUPTED, text};
-use crate::beside;
+use super::connect::ClientChannel;
+use super::{Ctl, CommandResult, Failure, INTERRUPTED, text};
+use crate::with_suffix;
 use crate::progress::Progress;
 use clap::Subcommand;
 use quorate::api::naming::LEFT_OUT_HEADER;
@@ -28,7 +29,7 @@ pub enum Snapshot {
 }
 
 impl Snapshot {
-    pub(super) async fn run(&self, ctl: &Ctl) -> Done {
+    pub(super) async fn run(&self, ctl: &Ctl) -> CommandResult {
         let Snapshot::Save { args } = self;
         let [named] = &args[..] else {
             return Err(Failure::usage("snapshot save expects one argument <filename>"));
@@ -37,13 +38,14 @@ impl Snapshot {
     }
 }
 
-/// Into a file beside it first, which takes the name once its sum is right. See `fetch`.
-pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Done {
+/// Saves a snapshot of the cluster, or of `keyspace`, as the file `named`. The download goes to a
+/// `.part` file, which is renamed once its checksum is verified.
+pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> CommandResult {
     let file = std::path::absolute(named)?;
-    let partial = &beside(&file, "part");
-    // What an earlier attempt has left.
+    let partial = &with_suffix(&file, "part");
+    // Remove any partial file from an earlier attempt.
     let _ = OsDisk.unlink(partial);
-    let endpoints = ctl.connection.all().await?;
+    let endpoints = ctl.connection.resolve_endpoints().await?;
     let endpoint = endpoints.first().ok_or_else(|| Failure::usage("no endpoint is given"))?;
     let member = ctl.connection.stream_channel(endpoint).await?;
     let done = download(member, keyspace, partial).await.and_then(|downloaded| {
@@ -59,7 +61,7 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Don
                     && (incomplete.is_some() || is_confirmed(&old) && !is_confirmed(&saved))
             };
             if open(&file).is_ok_and(is_better) {
-                OsDisk.rename(&file, &beside(&file, "previous"))?;
+                OsDisk.rename(&file, &with_suffix(&file, "previous"))?;
                 eprintln!("The earlier snapshot is kept as {}.previous", named.display());
             }
             OsDisk.rename(partial, &file)?;
@@ -86,7 +88,8 @@ fn open(file: &Path) -> Result<Source, RestoreError> {
     backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)
 }
 
-/// Prints the snapshot's warnings, and returns what it lacks. The member has announced `left_out` keyspaces.
+/// Prints the snapshot's warnings, and returns a description of the missing keyspaces, if any.
+/// `left_out` is the number of keyspaces that the member reported as omitted.
 fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, RestoreError> {
     saved.warnings()?.iter().for_each(|warning| eprintln!("Warning: {warning}"));
     let missing = saved.missing()?;
@@ -109,16 +112,17 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
 }
 
 struct Downloaded {
-    /// The member's version; empty if it does not say.
+    /// The member's version, or empty if the member did not report it.
     version: String,
-    /// How many keyspaces the member says the file lacks.
+    /// Number of keyspaces that the member reported as omitted from the snapshot.
     left_out: u64,
 }
 
-/// A snapshot into a new file, once it has proved to be what was sent. Returns the version of the member, if it says so.
-/// It is of the keyspace that is asked, unless another is named.
+/// Downloads a snapshot into a new file and verifies its checksum. Exports `keyspace` if it is
+/// given, and otherwise calls the Snapshot RPC on `channel`. Returns the member's version, which
+/// may be empty.
 pub async fn fetch(
-    channel: Asker,
+    channel: ClientChannel,
     keyspace: Option<&str>,
     partial: &Path,
 ) -> Result<String, String> {
@@ -126,7 +130,7 @@ pub async fn fetch(
 }
 
 async fn download(
-    channel: Asker,
+    channel: ClientChannel,
     keyspace: Option<&str>,
     partial: &Path,
 ) -> Result<Downloaded, String> {
@@ -134,24 +138,25 @@ async fn download(
         Some(name) => KeyspacesClient::new(channel).export(KeyspaceExportRequest { name }).await,
         None => MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await,
     };
-    let (told, mut stream, _) = stream.map_err(text)?.into_parts();
-    let left_out = told.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());
+    let (metadata, mut stream, _) = stream.map_err(text)?.into_parts();
+    let left_out = metadata.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     let (mut at, mut sum, mut last) = (0, Context::new(&SHA256), None);
     let (mut version, mut progress) = (String::new(), Progress::of_bytes("snapshot", 0));
-    while let Some(piece) = stream.message().await.map_err(text)? {
-        let length = piece.blob.len() as u64;
+    while let Some(chunk) = stream.message().await.map_err(text)? {
+        let length = chunk.blob.len() as u64;
         progress.add(length);
-        progress.set_left(piece.remaining_bytes);
-        if !piece.version.is_empty() {
-            version = piece.version;
+        progress.set_remaining(chunk.remaining_bytes);
+        if !chunk.version.is_empty() {
+            version = chunk.version;
         }
-        // The last piece is the sum of all others.
-        if let Some(last) = last.replace(piece.blob.clone()) {
+        // The last chunk is the SHA-256 of all other chunks, so hash each chunk only when the next
+        // one arrives.
+        if let Some(last) = last.replace(chunk.blob.clone()) {
             sum.update(&last);
         }
-        out.write_at(&[&piece.blob], at).map_err(|error| error.to_string())?;
-        // The disk begins now, and has little left to do for the sync.
+        out.write_at(&[&chunk.blob], at).map_err(|error| error.to_string())?;
+        // Start the writeback now, so that the final sync has little left to do.
         out.write_out(at, length);
         at += length;
     }

@@ -1,5 +1,5 @@
-//! What all members say of themselves at one moment: the ground for `top` and `diagnose`. Nothing is written for it;
-//! only signing in, where there are users, is an entry in the log.
+//! Collects the status and metrics of all members, for `top` and `diagnose`. A survey is read-only,
+//! except that authenticating adds an entry to the Raft log if auth is enabled.
 
 use super::connect::Connection;
 use super::{BAD_CONNECTION, Ctl, Failure, text};
@@ -13,43 +13,44 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-/// In front of why a member that is there was not asked.
-pub const SIGNING_IN: &str = "cannot authenticate: ";
-/// For each answer, unless `--dial-timeout` is longer.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Prefix of the error for a member that was reachable, but where authentication failed.
+pub const AUTH_ERROR_PREFIX: &str = "cannot authenticate: ";
+/// Timeout for each response, unless `--dial-timeout` is longer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Survey {
     pub at: Instant,
-    /// As the first member that answers has them; empty if none does.
+    /// The member list from the first member that responded, or empty if none did.
     pub members: Vec<pb::Member>,
-    pub endpoints: Vec<Told>,
-    /// The named keyspace that was asked, whose alarms and sizes the statuses hold.
+    pub endpoints: Vec<EndpointReport>,
+    /// The selected named keyspace, if any. The alarms and sizes in the statuses then refer to it.
     pub keyspace: Option<String>,
 }
 
-/// One endpoint.
-pub struct Told {
+/// The status, read latency and metrics of one endpoint.
+pub struct EndpointReport {
     pub endpoint: String,
     pub status: Result<pb::StatusResponse, String>,
-    /// How long a linearizable read has taken there, if it came. Learners are not asked.
+    /// Latency of a linearizable read, or `None` if the read failed. Learners are not probed.
     pub read: Option<Duration>,
-    /// The page `/metrics`, empty where it cannot be had.
+    /// The content of `/metrics`, or empty if it could not be fetched.
     pub metrics: String,
 }
 
-impl Told {
-    async fn ask(connection: Connection, endpoint: String) -> Told {
-        let asked = async {
+impl EndpointReport {
+    async fn probe(connection: Connection, endpoint: String) -> EndpointReport {
+        let probing = async {
             let why = |Failure { code, text }| match code {
-                BAD_CONNECTION => format!("{SIGNING_IN}{text}"),
+                BAD_CONNECTION => format!("{AUTH_ERROR_PREFIX}{text}"),
                 _ => text,
             };
-            let channel = connection.channel_now(&endpoint).await.map_err(why)?;
+            let channel = connection.channel_without_retry(&endpoint).await.map_err(why)?;
             let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
             let (status, began) = (status.map_err(text)?.into_inner(), Instant::now());
             let get =
                 pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
-            // Rights are looked at once the cluster has answered.
+            // Permissions are checked only after the quorum has confirmed the read, so an auth
+            // error counts as success.
             let reads = !status.is_learner
                 && status.leader != 0
                 && (KvClient::new(channel).range(get).await.err()).is_none_or(|refused| {
@@ -57,19 +58,21 @@ impl Told {
                         || refused.message().ends_with("user name is empty")
                 });
             let read = reads.then(|| began.elapsed());
-            Ok((status, read, connection.page(&endpoint, "/metrics").await.unwrap_or_default()))
+            Ok((status, read, connection.http_get(&endpoint, "/metrics").await.unwrap_or_default()))
         };
-        match asked.await {
-            Ok((status, read, metrics)) => Told { endpoint, status: Ok(status), read, metrics },
-            // A member that cannot authenticate anybody, or is still catching up, serves its metrics all the same.
+        match probing.await {
+            Ok((status, read, metrics)) => EndpointReport { endpoint, status: Ok(status), read, metrics },
+            // A member that cannot authenticate users, or is still catching up, still serves its
+            // metrics.
             Err(why) => {
-                let metrics = connection.page(&endpoint, "/metrics").await.unwrap_or_default();
-                Told { endpoint, status: Err(why), read: None, metrics }
+                let metrics = connection.http_get(&endpoint, "/metrics").await.unwrap_or_default();
+                EndpointReport { endpoint, status: Err(why), read: None, metrics }
             }
         }
     }
 
-    /// Whose and which, as a status tells them among its errors: `memberID:7 alarm:NOSPACE`.
+    /// Returns the member ID and name of each alarm, parsed from status errors such as `memberID:7
+    /// alarm:NOSPACE`.
     pub fn alarms(&self) -> impl Iterator<Item = (u64, &str)> {
         let errors = self.status.iter().flat_map(|status| &status.errors);
         errors.filter_map(|error| {
@@ -84,7 +87,7 @@ impl Told {
         header.map_or(0, |header| header.member_id)
     }
 
-    /// The sum of a metric over all its labels.
+    /// Returns the sum of a metric over all its label values.
     pub fn sum(&self, name: &str) -> f64 {
         let of = |line: &str| {
             let rest = line.strip_prefix(name)?;
@@ -93,16 +96,16 @@ impl Told {
         self.metrics.lines().filter_map(of).sum()
     }
 
-    /// The bound below which 99 of 100 have stayed, in seconds, of what a histogram has counted
-    /// since `before`.
-    pub fn p99(&self, name: &str, before: Option<&Told>) -> Option<f64> {
-        let buckets = |told: &Told| -> Vec<(f64, f64)> {
+    /// Returns the upper bound, in seconds, of the bucket that holds the 99th percentile of the
+    /// histogram `name`. Only observations made since `before` are counted.
+    pub fn p99(&self, name: &str, before: Option<&EndpointReport>) -> Option<f64> {
+        let buckets = |report: &EndpointReport| -> Vec<(f64, f64)> {
             let head = format!("{name}_bucket{{le=\"");
             let of = |line: &str| {
                 let (bound, count) = line.strip_prefix(&head)?.split_once("\"} ")?;
                 Some((bound.replace("+Inf", "inf").parse().ok()?, count.parse().ok()?))
             };
-            told.metrics.lines().filter_map(of).collect()
+            report.metrics.lines().filter_map(of).collect()
         };
         let mut now = buckets(self);
         for ((_, count), (_, past)) in now.iter_mut().zip(before.map(buckets).unwrap_or_default()) {
@@ -114,9 +117,10 @@ impl Told {
 }
 
 impl Ctl {
-    /// Asks the members that the cluster has, or where nobody can say those, the endpoints.
+    /// Probes every member in the cluster's member list, and any configured endpoint that is not in
+    /// that list.
     pub async fn survey(&self) -> Survey {
-        let named = self.connection.all().await.unwrap_or_default();
+        let named = self.connection.resolve_endpoints().await.unwrap_or_default();
         let mut members = Vec::new();
         let known = async {
             let request = pb::MemberListRequest { linearizable: false };
@@ -128,40 +132,42 @@ impl Ctl {
         }
         let mut all: Vec<String> =
             members.iter().filter_map(|member| member.client_ur_ls.first().cloned()).collect();
-        // Through a tunnel a member has another address than it says.
-        let is_said = |typed: &String| {
+        // Also probe the configured endpoints, because a member behind a tunnel is not reachable at
+        // its advertised URL.
+        let is_advertised = |typed: &String| {
             all.iter().any(|url| url.ends_with(&format!("//{typed}")) || url == typed)
         };
         let others: Vec<String> =
-            named.iter().map(|typed| without_user(typed)).filter(|typed| !is_said(typed)).collect();
+            named.iter().map(|typed| without_user(typed)).filter(|typed| !is_advertised(typed)).collect();
         all.extend(others);
-        let mut asked = JoinSet::new();
-        // One that is silent does not hold the others up for long.
+        let mut probing = JoinSet::new();
+        // Shorten the timeout, so that an unresponsive member does not delay the survey for long.
         let mut connection = self.connection.clone();
         connection.command_timeout =
-            connection.command_timeout.min(connection.dial_timeout.max(PATIENCE));
+            connection.command_timeout.min(connection.dial_timeout.max(PROBE_TIMEOUT));
         for (at, endpoint) in all.into_iter().enumerate() {
-            let told = Told::ask(connection.clone(), endpoint);
-            asked.spawn(async move { (at, told.await) });
+            let report = EndpointReport::probe(connection.clone(), endpoint);
+            probing.spawn(async move { (at, report.await) });
         }
-        let mut told = asked.join_all().await;
-        told.sort_by_key(|(at, _)| *at);
-        let mut endpoints: Vec<Told> = told.into_iter().map(|(_, told)| told).collect();
+        let mut reports = probing.join_all().await;
+        reports.sort_by_key(|(at, _)| *at);
+        let mut endpoints: Vec<EndpointReport> = reports.into_iter().map(|(_, report)| report).collect();
         let mut answered = BTreeSet::new();
-        endpoints.retain(|told| told.status.is_err() || answered.insert(told.id()));
-        let is_there = |told: &Told| {
+        endpoints.retain(|report| report.status.is_err() || answered.insert(report.id()));
+        let answered_elsewhere = |report: &EndpointReport| {
             members
                 .iter()
-                .any(|one| one.client_ur_ls.contains(&told.endpoint) && answered.contains(&one.id))
+                .any(|one| one.client_ur_ls.contains(&report.endpoint) && answered.contains(&one.id))
         };
-        endpoints.retain(|told| told.status.is_ok() || !is_there(told));
+        endpoints.retain(|report| report.status.is_ok() || !answered_elsewhere(report));
         let is_named = |name: &String| !["", DEFAULT_KEYSPACE].contains(&&name[..]);
         let keyspace = self.connection.keyspace.clone().filter(is_named);
         Survey { at: Instant::now(), members, endpoints, keyspace }
     }
 }
 
-/// No member takes a name and a password from its URL, and no report should have them.
+/// Removes the user name and password from an endpoint URL. Members ignore them, and they must not
+/// appear in a report.
 fn without_user(endpoint: &str) -> String {
     let Some((before, place)) = endpoint.rsplit_once('@') else { return endpoint.to_string() };
     before.split_once("://").map_or(place.to_string(), |(scheme, _)| format!("{scheme}://{place}"))
@@ -173,7 +179,7 @@ mod tests {
 
     #[test]
     fn metrics_are_summed_and_compared() {
-        let told = |counts: [u32; 3]| Told {
+        let report = |counts: [u32; 3]| EndpointReport {
             endpoint: String::new(),
             status: Err(String::new()),
             read: None,
@@ -183,7 +189,7 @@ mod tests {
                 counts[0], counts[1], counts[2]
             ),
         };
-        let (before, now) = (told([100, 100, 100]), told([150, 199, 200]));
+        let (before, now) = (report([100, 100, 100]), report([150, 199, 200]));
         assert_eq!((now.sum("done"), now.sum("wait")), (5.0, 0.0));
         assert_eq!(now.p99("wait", None), Some(0.01));
         assert_eq!(now.p99("wait", Some(&before)), Some(0.01));

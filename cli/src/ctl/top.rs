@@ -1,9 +1,9 @@
-//! `top`: each member's role, load, latency and size, as a table or as JSON.
+//! The `top` command, which shows each member's role, load, latency and size as a table or as JSON.
 
 use super::connect::timeout;
 use super::page::Format;
-use super::survey::{Survey, Told};
-use super::{Ctl, Done, Failure, interrupted};
+use super::survey::{Survey, EndpointReport};
+use super::{Ctl, CommandResult, Failure, interrupted};
 use crate::print::{human_bytes, human_limit, table};
 use crate::terminal;
 use clap::Args;
@@ -38,7 +38,7 @@ pub struct Top {
 }
 
 impl Top {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let mut interrupted = std::pin::pin!(interrupted()?);
         let mut before = ctl.survey().await;
         loop {
@@ -47,19 +47,19 @@ impl Top {
                 () = tokio::time::sleep(self.interval) => {},
             }
             let now = ctl.survey().await;
-            let rows = now.endpoints.iter().map(|told| Row::new(told, &before, &now));
+            let rows = now.endpoints.iter().map(|report| Row::new(report, &before, &now));
             if ctl.format == Format::Json {
                 say!("{}", json!({ "members": rows.map(|row| row.json()).collect::<Vec<_>>() }));
             } else {
-                if terminal::is_output() && !self.once {
-                    // To the upper left, and nothing below.
+                if terminal::stdout_is_terminal() && !self.once {
+                    // Move the cursor to the top left and clear the screen.
                     write!(std::io::stdout(), "\x1b[H\x1b[J")?;
                 }
                 let cells: Vec<_> = rows.map(|row| row.cells()).collect();
                 say!("{}", table(&COLUMNS, &cells).trim_end());
             }
             if self.once {
-                let answers = now.endpoints.iter().any(|told| told.status.is_ok());
+                let answers = now.endpoints.iter().any(|report| report.status.is_ok());
                 return answers.then_some(()).ok_or(Failure::silent(1));
             }
             before = now;
@@ -67,17 +67,17 @@ impl Top {
     }
 }
 
-/// One endpoint: its figures, or why it gave none.
+/// One endpoint's measurements, or the error that prevented them.
 struct Row<'a> {
     endpoint: &'a str,
     name: &'a str,
     figures: Result<Figures<'a>, &'a str>,
 }
 
-/// `None` is a figure that could not be measured.
+/// One member's measurements. A value that could not be measured is `None`.
 struct Figures<'a> {
     role: &'static str,
-    /// Committed Raft entries that the member has not applied.
+    /// Number of committed Raft entries that the member has not applied.
     lag: u64,
     puts_per_second: Option<f64>,
     rpcs_per_second: Option<f64>,
@@ -90,18 +90,18 @@ struct Figures<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn new(told: &'a Told, before: &Survey, now: &'a Survey) -> Row<'a> {
-        let id = told.id();
-        let is_it = |one: &&Member| one.id == id || one.client_ur_ls.contains(&told.endpoint);
+    fn new(report: &'a EndpointReport, before: &Survey, now: &'a Survey) -> Row<'a> {
+        let id = report.id();
+        let is_it = |one: &&Member| one.id == id || one.client_ur_ls.contains(&report.endpoint);
         let name = now.members.iter().find(is_it).map_or("", |member| &member.name);
-        let statuses = now.endpoints.iter().filter_map(|told| told.status.as_ref().ok());
+        let statuses = now.endpoints.iter().filter_map(|report| report.status.as_ref().ok());
         let newest = statuses.map(|status| status.raft_index).max().unwrap_or(0);
         let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
-        let past = before.endpoints.iter().find(|past| past.endpoint == told.endpoint);
-        let sum = |told: &Told, metric: &str| (!told.metrics.is_empty()).then(|| told.sum(metric));
+        let past = before.endpoints.iter().find(|past| past.endpoint == report.endpoint);
+        let sum = |report: &EndpointReport, metric: &str| (!report.metrics.is_empty()).then(|| report.sum(metric));
         let rate =
-            |metric: &str| Some((sum(told, metric)? - sum(past?, metric)?).max(0.0) / seconds);
-        let figures = told.status.as_ref().map_err(String::as_str).map(|status| Figures {
+            |metric: &str| Some((sum(report, metric)? - sum(past?, metric)?).max(0.0) / seconds);
+        let figures = report.status.as_ref().map_err(String::as_str).map(|status| Figures {
             role: match (status.leader == id, status.is_learner) {
                 _ if status.leader == 0 => "no leader",
                 (true, _) => "leader",
@@ -111,14 +111,14 @@ impl<'a> Row<'a> {
             lag: newest.saturating_sub(status.raft_applied_index),
             puts_per_second: rate("etcd_mvcc_put_total"),
             rpcs_per_second: rate("grpc_server_handled_total"),
-            read_seconds: told.read.map(|read| read.as_secs_f64()),
-            fsync_p99_seconds: told.p99("etcd_disk_wal_fsync_duration_seconds", past),
+            read_seconds: report.read.map(|read| read.as_secs_f64()),
+            fsync_p99_seconds: report.p99("etcd_disk_wal_fsync_duration_seconds", past),
             used_bytes: status.db_size_in_use.unsigned_abs(),
             quota_bytes: status.db_size_quota.unsigned_abs(),
-            alarms: told.alarms().map(|(_, alarm)| alarm).collect(),
-            memory_bytes: sum(told, "process_resident_memory_bytes").map(|bytes| bytes as u64),
+            alarms: report.alarms().map(|(_, alarm)| alarm).collect(),
+            memory_bytes: sum(report, "process_resident_memory_bytes").map(|bytes| bytes as u64),
         });
-        Row { endpoint: &told.endpoint, name, figures }
+        Row { endpoint: &report.endpoint, name, figures }
     }
 
     fn json(&self) -> serde_json::Value {

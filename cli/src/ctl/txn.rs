@@ -1,8 +1,9 @@
-//! `txn`: conditions, what happens if all of them hold, and what happens else; a line for each.
+//! The `txn` command. It reads the comparisons, the success requests and the failure requests from
+//! standard input, one per line.
 
 use super::keys::{Del, Get, Put};
-use super::page::{Answer, Forms, Page, list, object};
-use super::{Ctl, Done, Failure, INVALID_INPUT, lease_id, number, parse};
+use super::page::{Printable, Renderings, Printer, list, object};
+use super::{Ctl, CommandResult, Failure, INVALID_INPUT, lease_id, number, parse};
 use crate::go_text;
 use clap::{Args, Parser};
 use quorate::api::proto::etcdserverpb as pb;
@@ -36,14 +37,14 @@ pub struct Txn {
 /// A request as it is typed on a line.
 #[derive(Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
-enum Typed {
+enum InputLine {
     Get(Get),
     Put(Put),
     Del(Del),
 }
 
 impl Txn {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         if !self.args.is_empty() {
             return Err(Failure::usage("txn command does not accept argument"));
         }
@@ -52,11 +53,11 @@ impl Txn {
         let success = self.part("success requests (get, put, del):", &mut lines, request)?;
         let failure = self.part("failure requests (get, put, del):", &mut lines, request)?;
         let request = pb::TxnRequest { compare, success, failure };
-        let reply = ctl.ask(request, async |kv, asked| kv.txn(asked).await).await?.into_inner();
-        ctl.print(&Forms {
-            fields: Some(&|page| fields(page, &reply)),
+        let reply = ctl.call_kv(request, async |kv, req| kv.txn(req).await).await?.into_inner();
+        ctl.print(&Renderings {
+            fields: Some(&|out| fields(out, &reply)),
             json: Some(json(&reply)),
-            ..Forms::of(&reply, &|page| simple(page, &reply))
+            ..Renderings::of(&reply, &|out| simple(out, &reply))
         })
     }
 
@@ -83,7 +84,7 @@ impl Txn {
     }
 }
 
-/// `mod("key") > "0"`
+/// Parses a comparison such as `mod("key") > "0"`.
 fn compare(line: &str) -> Result<pb::Compare, String> {
     let malformed = || format!("malformed comparison: {line}");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
@@ -124,12 +125,12 @@ fn request(line: &str) -> Result<pb::RequestOp, String> {
     if words.len() < 2 {
         return Err(format!("invalid txn compare request: {line}"));
     }
-    let typed: Typed = parse(words).map_err(|_| invalid())?;
+    let typed: InputLine = parse(words).map_err(|_| invalid())?;
     let request = match &typed {
-        Typed::Get(get) => get.request().map(Request::RequestRange),
-        // Standard input is what is being read.
-        Typed::Put(put) => put.request(|| Ok(Vec::new())).map(Request::RequestPut),
-        Typed::Del(del) => del.request().map(Request::RequestDeleteRange),
+        InputLine::Get(get) => get.request().map(Request::RequestRange),
+        // The value cannot come from standard input, which holds the transaction.
+        InputLine::Put(put) => put.request(|| Ok(Vec::new())).map(Request::RequestPut),
+        InputLine::Del(del) => del.request().map(Request::RequestDeleteRange),
     };
     Ok(pb::RequestOp { request: Some(request.map_err(|failure| failure.text)?) })
 }
@@ -138,28 +139,28 @@ fn responses(reply: &pb::TxnResponse) -> impl Iterator<Item = &Response> {
     reply.responses.iter().filter_map(|response| response.response.as_ref())
 }
 
-fn simple(page: &mut Page, reply: &pb::TxnResponse) {
-    page.line(format_args!("{}", if reply.succeeded { "SUCCESS" } else { "FAILURE" }));
+fn simple(out: &mut Printer, reply: &pb::TxnResponse) {
+    out.line(format_args!("{}", if reply.succeeded { "SUCCESS" } else { "FAILURE" }));
     for response in responses(reply) {
-        page.line(format_args!(""));
+        out.line(format_args!(""));
         match response {
-            Response::ResponseRange(range) => page.range(range),
-            Response::ResponsePut(put) => page.put(put),
-            Response::ResponseDeleteRange(deletion) => page.deletion(deletion),
-            Response::ResponseTxn(txn) => simple(page, txn),
+            Response::ResponseRange(range) => out.range(range),
+            Response::ResponsePut(put) => out.put(put),
+            Response::ResponseDeleteRange(deletion) => out.deletion(deletion),
+            Response::ResponseTxn(txn) => simple(out, txn),
         }
     }
 }
 
-fn fields(page: &mut Page, reply: &pb::TxnResponse) {
-    page.header(&reply.header);
-    page.field("Succeeded", reply.succeeded);
+fn fields(out: &mut Printer, reply: &pb::TxnResponse) {
+    out.header(&reply.header);
+    out.field("Succeeded", reply.succeeded);
     for response in responses(reply) {
         match response {
-            Response::ResponseRange(range) => page.range_fields(range),
-            Response::ResponsePut(put) => page.put_fields(put),
-            Response::ResponseDeleteRange(deletion) => page.deletion_fields(deletion),
-            Response::ResponseTxn(txn) => fields(page, txn),
+            Response::ResponseRange(range) => out.range_fields(range),
+            Response::ResponsePut(put) => out.put_fields(put),
+            Response::ResponseDeleteRange(deletion) => out.deletion_fields(deletion),
+            Response::ResponseTxn(txn) => fields(out, txn),
         }
     }
 }

@@ -1,8 +1,9 @@
-//! `upgrade status` and `upgrade finalize`: the cluster version and the members' releases.
+//! The `upgrade status` and `upgrade finalize` commands, which report the members' releases and
+//! raise the cluster version.
 
-use super::connect::Asker;
-use super::page::{Format, Forms, Page};
-use super::{Ctl, Done, Failure};
+use super::connect::ClientChannel;
+use super::page::{Format, Renderings, Printer};
+use super::{Ctl, CommandResult, Failure};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::MemberListRequest;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -24,38 +25,39 @@ pub enum Upgrade {
 }
 
 impl Upgrade {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
-        // Before anything irreversible is done.
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
+        // Reject an unsupported output format before doing anything irreversible.
         if ctl.format == Format::Fields {
             ctl.format.check_text()?;
         }
-        let status = self.ask_any(ctl).await?;
+        let status = self.send_to_any(ctl).await?;
         let rows: Vec<Vec<String>> = status.members.iter().map(row).collect();
-        let simple = |page: &mut Page| {
-            page.line(format_args!("{}", summary(&status)));
-            page.line(format_args!("{}", crate::print::table(&COLUMNS, &rows).trim_end()));
+        let simple = |out: &mut Printer| {
+            out.line(format_args!("{}", summary(&status)));
+            out.line(format_args!("{}", crate::print::table(&COLUMNS, &rows).trim_end()));
         };
         // A table has no summary line, so each row carries the cluster version.
         let columns = [&COLUMNS[..], &["CLUSTER VERSION"]].concat();
         let with_version = |row: &Vec<String>| [&row[..], &[cluster_version(&status)]].concat();
         let table = (&columns[..], rows.iter().map(with_version).collect());
-        ctl.print(&Forms { table: Some(&table), ..Forms::of(&status, &simple) })
+        ctl.print(&Renderings { table: Some(&table), ..Renderings::of(&status, &simple) })
     }
 
-    /// Members of release 0.1 lack the service, so the others are tried if the endpoint is one.
-    async fn ask_any(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
+    /// Sends the request. If the member runs Quorate 0.1, which lacks the Upgrade service, tries
+    /// the other members.
+    async fn send_to_any(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
         let channel = ctl.member().await?;
-        match self.ask(channel.clone()).await {
+        match self.send(channel.clone()).await {
             Err(status) if status.code() == Code::Unimplemented => {}
             answer => return Ok(answer?),
         }
         let request = MemberListRequest { linearizable: false };
         let members = ClusterClient::new(channel).member_list(request).await?.into_inner().members;
-        let mut endpoints = ctl.connection.all().await?;
+        let mut endpoints = ctl.connection.resolve_endpoints().await?;
         endpoints.extend(members.into_iter().flat_map(|member| member.client_ur_ls));
         for endpoint in endpoints {
-            let Ok(channel) = ctl.connection.channel_now(&endpoint).await else { continue };
-            match self.ask(channel).await {
+            let Ok(channel) = ctl.connection.channel_without_retry(&endpoint).await else { continue };
+            match self.send(channel).await {
                 Err(status) if matches!(status.code(), Code::Unimplemented | Code::Unavailable) => {
                 }
                 answer => return Ok(answer?),
@@ -68,7 +70,7 @@ impl Upgrade {
         ))
     }
 
-    async fn ask(&self, channel: Asker) -> Result<UpgradeStatusResponse, Status> {
+    async fn send(&self, channel: ClientChannel) -> Result<UpgradeStatusResponse, Status> {
         let mut client = UpgradeClient::new(channel);
         let response = match self {
             Upgrade::Status => client.status(UpgradeStatusRequest {}).await,
@@ -114,7 +116,8 @@ fn name(member: &UpgradeMember) -> String {
     }
 }
 
-/// The members that `is_meant`, for a sentence. `None` if there is none.
+/// Returns the comma-separated names of the members that satisfy `is_meant`, or `None` if no member
+/// does.
 fn names(
     status: &UpgradeStatusResponse,
     is_meant: impl Fn(&UpgradeMember) -> bool,
@@ -132,7 +135,7 @@ fn cluster_version(status: &UpgradeStatusResponse) -> String {
     format!("{} ({state})", status.cluster_version)
 }
 
-/// A delay in its two largest units.
+/// Formats a delay in its two largest units.
 fn delay(seconds: u64) -> String {
     let minutes = seconds.div_ceil(60);
     match seconds {
@@ -142,7 +145,7 @@ fn delay(seconds: u64) -> String {
     }
 }
 
-/// The cluster version, and what keeps it from rising.
+/// Describes the cluster version, and what prevents it from being raised.
 pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let (version, target) = (status.cluster_version, status.supported_version);
     if is_finalized(status) {
@@ -176,7 +179,7 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     format!("Cluster version {}. {rollback} {next}", cluster_version(status))
 }
 
-/// Each release with the members that run it, for `diagnose`.
+/// Lists each release with the members that run it, for `diagnose`.
 pub(super) fn releases(status: &UpgradeStatusResponse) -> String {
     let releases: BTreeSet<&str> = status.members.iter().map(release).collect();
     let with_members = |wanted: &str| {

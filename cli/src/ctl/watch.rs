@@ -1,7 +1,8 @@
-//! `watch`: one stream for all that is watched, which goes on at another member when its own goes away.
+//! The `watch` command. All watches share one stream, which resumes on another member if the
+//! connection fails.
 
-use super::page::{Answer as _, Forms, Page, list, object};
-use super::{Ctl, Done, Failure, INTERRUPTED, INVALID_INPUT, Typing, keys, parse};
+use super::page::{Printable as _, Renderings, Printer, list, object};
+use super::{Ctl, CommandResult, Failure, INTERRUPTED, INVALID_INPUT, ByteArg, keys, parse};
 use crate::go_text;
 use clap::{Args, Parser};
 use quorate::api::proto::etcdserverpb as pb;
@@ -22,7 +23,7 @@ pub struct Watch {
     /// Key, and optional range end (exclusive). They can also be given in the environment variables ETCDCTL_WATCH_KEY and
     /// ETCDCTL_WATCH_RANGE_END
     #[arg(value_name = "KEY [END]")]
-    args: Vec<Typing>,
+    args: Vec<ByteArg>,
     /// Command to run for each event. The event is passed in the environment variables ETCD_WATCH_KEY, ETCD_WATCH_VALUE, ETCD_WATCH_EVENT_TYPE and ETCD_WATCH_REVISION
     #[arg(last = true, value_name = "COMMAND")]
     exec: Vec<String>,
@@ -45,7 +46,7 @@ pub struct Watch {
 
 #[derive(Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
-enum Typed {
+enum InputLine {
     Watch(Watch),
     Progress,
 }
@@ -67,13 +68,13 @@ impl Watch {
                     "bad number of arguments (found conflicting environment key)",
                 ));
             }
-            (Some(key), end) => std::iter::once(key).chain(end).map(Typing::from).collect(),
+            (Some(key), end) => std::iter::once(key).chain(end).map(ByteArg::from).collect(),
             (None, None) => self.args.clone(),
         };
         let args = match &args[..] {
             [] => return Err(Failure::usage("bad number of arguments")),
             [_] | [_, _] => &args[..],
-            // As in etcdctl.
+            // etcdctl also ignores the extra arguments.
             _ => {
                 eprintln!(
                     "Warning: watch was given more than two arguments: only the first is \
@@ -96,25 +97,25 @@ impl Watch {
         })
     }
 
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let mut watches = Watches::new(ctl);
         if self.interactive {
-            return obey(ctl, watches).await;
+            return run_interactive(ctl, watches).await;
         }
         watches.add(self.create()?);
         loop {
-            let told = watches.next().await?;
-            show(ctl, &told, &self.exec)?;
-            if told.canceled {
+            let response = watches.next().await?;
+            show(ctl, &response, &self.exec)?;
+            if response.canceled {
                 return Err(Failure::new(INTERRUPTED, "watch is canceled by the server"));
             }
         }
     }
 }
 
-/// Does what is typed, a line for each watch.
-async fn obey(ctl: &Ctl, mut watches: Watches<'_>) -> Done {
-    // Standard input can only be waited for by a thread of its own.
+/// Runs `watch --interactive`, which reads one `watch` or `progress` command per line.
+async fn run_interactive(ctl: &Ctl, mut watches: Watches<'_>) -> CommandResult {
+    // Reading standard input blocks, so it needs its own thread.
     let (typed, mut lines) = unbounded_channel();
     std::thread::spawn(move || {
         let lines = std::io::stdin().lock().lines().map_while(Result::ok);
@@ -123,10 +124,10 @@ async fn obey(ctl: &Ctl, mut watches: Watches<'_>) -> Done {
     let mut execs: Vec<Vec<String>> = Vec::new();
     loop {
         let line = biased_select! {
-            told = watches.next() => {
-                let told = told?;
-                let exec = usize::try_from(told.watch_id - 1).ok().and_then(|at| execs.get(at));
-                show(ctl, &told, exec.map_or(&[], Vec::as_slice))?;
+            response = watches.next() => {
+                let response = response?;
+                let exec = usize::try_from(response.watch_id - 1).ok().and_then(|at| execs.get(at));
+                show(ctl, &response, exec.map_or(&[], Vec::as_slice))?;
                 continue;
             },
             line = lines.recv() => line,
@@ -135,69 +136,75 @@ async fn obey(ctl: &Ctl, mut watches: Watches<'_>) -> Done {
             return Err(Failure::new(INVALID_INPUT, "error reading watch request line: EOF"));
         };
         match go_text::words(&line).map(parse) {
-            Some(Ok(Typed::Watch(watch))) => match watch.create() {
+            Some(Ok(InputLine::Watch(watch))) => match watch.create() {
                 Ok(create) => {
                     watches.add(create);
                     execs.push(watch.exec);
                 }
                 Err(Failure { text, .. }) => eprintln!("Invalid command {line} ({text})"),
             },
-            Some(Ok(Typed::Progress)) => watches.ask_progress(),
+            Some(Ok(InputLine::Progress)) => watches.request_progress(),
             _ => eprintln!("Invalid command: {line} (watch and progress supported)"),
         }
     }
 }
 
-/// Watches on one stream. When that breaks, they go on at another member, each behind what it has told.
+/// A set of watches on one stream. If the stream breaks, each watch resumes on any reachable
+/// member, after the last revision that it delivered.
 pub struct Watches<'a> {
     ctl: &'a Ctl,
-    /// Each at the place of its id, less one; `None` where it was canceled.
+    /// The create request of each watch, indexed by watch ID minus 1, or `None` if the watch was
+    /// canceled.
     all: Vec<Option<pb::WatchCreateRequest>>,
     stream: Option<(UnboundedSender<pb::WatchRequest>, Streaming<pb::WatchResponse>)>,
-    /// Whether there was a stream before: then a cluster that is away comes back.
-    is_known: bool,
+    /// Whether a stream has been opened before. If so, connection failures are retried instead of
+    /// returned.
+    has_connected: bool,
 }
 
 impl Watches<'_> {
     pub fn new(ctl: &Ctl) -> Watches<'_> {
-        Watches { ctl, all: Vec::new(), stream: None, is_known: false }
+        Watches { ctl, all: Vec::new(), stream: None, has_connected: false }
     }
 
     pub fn add(&mut self, create: pb::WatchCreateRequest) {
         let create = pb::WatchCreateRequest { watch_id: self.all.len() as i64 + 1, ..create };
         self.all.push(Some(create.clone()));
-        self.ask(RequestUnion::CreateRequest(create));
+        self.send_request(RequestUnion::CreateRequest(create));
     }
 
-    /// How far all of them are. Not answered while one has yet to catch up.
-    pub fn ask_progress(&mut self) {
-        self.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    /// Requests a progress notification for all watches. The server does not answer while any watch
+    /// is still catching up.
+    pub fn request_progress(&mut self) {
+        self.send_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
-    fn ask(&mut self, request: RequestUnion) {
+    fn send_request(&mut self, request: RequestUnion) {
         if let Some((requests, _)) = &self.stream {
-            // Where the stream has just broken, the next one asks for all once more.
+            // A failed send is harmless, because the next stream recreates all watches.
             let _ = requests.send(pb::WatchRequest { request_union: Some(request) });
         }
     }
 
-    /// Begins all of them at some member.
-    pub async fn open(&mut self) -> Done {
+    /// Opens a stream to any member and creates all active watches on it.
+    pub async fn open(&mut self) -> CommandResult {
         let (requests, sent) = unbounded_channel();
         for create in self.all.iter().flatten() {
             let request_union = Some(RequestUnion::CreateRequest(create.clone()));
-            requests.send(pb::WatchRequest { request_union }).expect("the other end is here");
+            requests.send(pb::WatchRequest { request_union }).expect("the receiver is still alive");
         }
         let mut client = WatchClient::new(self.ctl.connection.any_stream().await?);
-        let mut asked = Request::new(UnboundedReceiverStream::new(sent));
-        // A member that has lost the others says so instead of staying silent.
-        asked.metadata_mut().insert("hasleader", "true".parse().expect("it is text"));
-        self.stream = Some((requests, client.watch(asked).await?.into_inner()));
-        self.is_known = true;
+        let mut stream_request = Request::new(UnboundedReceiverStream::new(sent));
+        // Require a leader, so that a partitioned member fails the stream instead of staying
+        // silent.
+        stream_request.metadata_mut().insert("hasleader", "true".parse().expect("a valid header value"));
+        self.stream = Some((requests, client.watch(stream_request).await?.into_inner()));
+        self.has_connected = true;
         Ok(())
     }
 
-    /// What is told next, creations left out. Waits while nothing is watched.
+    /// Returns the next watch response, skipping creation acknowledgements. Never completes while
+    /// there is no active watch.
     pub async fn next(&mut self) -> Result<pb::WatchResponse, Failure> {
         loop {
             if self.all.iter().all(Option::is_none) {
@@ -205,67 +212,68 @@ impl Watches<'_> {
             }
             let Some((_, stream)) = &mut self.stream else {
                 match self.open().await {
-                    Err(failure) if !self.is_known => return Err(failure),
-                    Err(_) => tokio::time::sleep(super::connect::RETRY).await,
+                    Err(failure) if !self.has_connected => return Err(failure),
+                    Err(_) => tokio::time::sleep(super::connect::RETRY_DELAY).await,
                     Ok(()) => {}
                 }
                 continue;
             };
             match stream.message().await {
-                Ok(Some(told)) => {
-                    self.follow(&told);
-                    if told.canceled || !told.created {
-                        return Ok(told);
+                Ok(Some(response)) => {
+                    self.update_resume_revision(&response);
+                    if response.canceled || !response.created {
+                        return Ok(response);
                     }
                 }
                 Err(status) if status.code() == Code::PermissionDenied => return Err(status.into()),
                 Ok(None) | Err(_) => {
                     self.stream = None;
-                    tokio::time::sleep(super::connect::RETRY).await;
+                    tokio::time::sleep(super::connect::RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Where a watch has to begin if the stream breaks now.
-    fn follow(&mut self, told: &pb::WatchResponse) {
-        let place = usize::try_from(told.watch_id - 1).ok().and_then(|at| self.all.get_mut(at));
-        let Some(place) = place else { return };
-        if told.canceled {
-            *place = None;
+    /// Updates the revision at which the response's watch resumes if the stream breaks.
+    fn update_resume_revision(&mut self, response: &pb::WatchResponse) {
+        let slot = usize::try_from(response.watch_id - 1).ok().and_then(|at| self.all.get_mut(at));
+        let Some(slot) = slot else { return };
+        if response.canceled {
+            *slot = None;
         }
-        let Some(create) = place else { return };
+        let Some(create) = slot else { return };
         let revisions =
-            told.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
-        let next = revisions.max().unwrap_or(told.header.unwrap_or_default().revision) + 1;
-        // One that begins in the past is created long before it has told all.
-        if !told.created || create.start_revision == 0 {
+            response.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
+        let next = revisions.max().unwrap_or(response.header.unwrap_or_default().revision) + 1;
+        // A watch that starts in the past is acknowledged before its events are sent, so the
+        // acknowledgement must not advance its start revision.
+        if !response.created || create.start_revision == 0 {
             create.start_revision = create.start_revision.max(next);
         }
     }
 }
 
-fn show(ctl: &Ctl, told: &pb::WatchResponse, exec: &[String]) -> Done {
-    let revision = told.header.unwrap_or_default().revision;
-    if told.canceled {
-        let why = match told.compact_revision {
-            0 => told.cancel_reason.as_str(),
+fn show(ctl: &Ctl, response: &pb::WatchResponse, exec: &[String]) -> CommandResult {
+    let revision = response.header.unwrap_or_default().revision;
+    if response.canceled {
+        let why = match response.compact_revision {
+            0 => response.cancel_reason.as_str(),
             _ => COMPACTED,
         };
         eprintln!("watch was canceled ({why})");
-    } else if told.events.is_empty() {
+    } else if response.events.is_empty() {
         say!("progress notify: {revision}");
     }
-    ctl.print(&Forms {
-        fields: Some(&|page| fields(page, told)),
-        json: (ctl.write_out == "json").then(|| json(told)),
-        ..Forms::of(told, &|page| simple(page, told))
+    ctl.print(&Renderings {
+        fields: Some(&|out| fields(out, response)),
+        json: (ctl.write_out == "json").then(|| json(response)),
+        ..Renderings::of(response, &|out| simple(out, response))
     })?;
-    told.events.iter().try_for_each(|event| run(exec, event, revision))
+    response.events.iter().try_for_each(|event| run(exec, event, revision))
 }
 
-/// The command that somebody wants to run for every event.
-fn run(exec: &[String], event: &quorate::api::proto::mvccpb::Event, revision: i64) -> Done {
+/// Runs the user's command, if any, for one event.
+fn run(exec: &[String], event: &quorate::api::proto::mvccpb::Event, revision: i64) -> CommandResult {
     let [program, args @ ..] = exec else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
     let ended = Command::new(program)
@@ -288,28 +296,28 @@ pub fn kind(event: &quorate::api::proto::mvccpb::Event) -> &'static str {
     if event.r#type == EventType::Delete as i32 { "DELETE" } else { "PUT" }
 }
 
-fn simple(page: &mut Page, told: &pb::WatchResponse) {
-    for event in &told.events {
-        page.line(format_args!("{}", kind(event)));
-        event.prev_kv.iter().chain(&event.kv).for_each(|kv| page.pair(kv));
+fn simple(out: &mut Printer, response: &pb::WatchResponse) {
+    for event in &response.events {
+        out.line(format_args!("{}", kind(event)));
+        event.prev_kv.iter().chain(&event.kv).for_each(|kv| out.pair(kv));
     }
 }
 
-fn fields(page: &mut Page, told: &pb::WatchResponse) {
-    page.header(&told.header);
-    for event in &told.events {
-        page.field("Type", kind(event));
-        event.prev_kv.iter().for_each(|kv| page.pair_fields("Prev", kv));
-        event.kv.iter().for_each(|kv| page.pair_fields("", kv));
+fn fields(out: &mut Printer, response: &pb::WatchResponse) {
+    out.header(&response.header);
+    for event in &response.events {
+        out.field("Type", kind(event));
+        event.prev_kv.iter().for_each(|kv| out.pair_fields("Prev", kv));
+        event.kv.iter().for_each(|kv| out.pair_fields("", kv));
     }
 }
 
-fn json(told: &pb::WatchResponse) -> String {
+fn json(response: &pb::WatchResponse) -> String {
     object(&[
-        ("Header", told.header.unwrap_or_default().json()),
-        ("Events", list(told.events.iter().map(|event| event.json()))),
-        ("CompactRevision", told.compact_revision.to_string()),
-        ("Canceled", told.canceled.to_string()),
-        ("Created", told.created.to_string()),
+        ("Header", response.header.unwrap_or_default().json()),
+        ("Events", list(response.events.iter().map(|event| event.json()))),
+        ("CompactRevision", response.compact_revision.to_string()),
+        ("Canceled", response.canceled.to_string()),
+        ("Created", response.created.to_string()),
     ])
 }

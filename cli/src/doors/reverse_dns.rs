@@ -1,4 +1,5 @@
-//! PTR lookups for the check of a peer's certificate, which must try every name of an address.
+//! Reverse DNS (PTR) lookups for verifying a peer's certificate, which must be checked against
+//! every name of the peer's address.
 
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::xfer::{DnsHandle as _, FirstAnswer as _};
@@ -9,13 +10,13 @@ use quorate::io::BoxFuture;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Every name that DNS has for the address.
+/// Returns all DNS names of `address`, or none if the lookup fails.
 pub fn names(address: IpAddr) -> BoxFuture<Vec<String>> {
     Box::pin(async move { lookup(address).await.unwrap_or_default() })
 }
 
-/// Asks the name servers directly. hickory's `Resolver` would cache records that change when pods
-/// restart, and would answer "localhost" for all of 127.0.0.0/8.
+/// Queries the name servers directly. hickory's `Resolver` would cache records that change when
+/// pods restart, and would answer "localhost" for all of 127.0.0.0/8.
 async fn lookup(address: IpAddr) -> Option<Vec<String>> {
     let (config, options) = system_conf::read_system_conf().ok()?;
     let context = Arc::new(PoolContext::new(options, TlsConfig::new().ok()?));

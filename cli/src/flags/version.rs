@@ -3,8 +3,8 @@
 use quorate::types::version::{ClusterVersion, ETCD_VERSION, QUORATE_VERSION};
 use quorate::{btree, continuous, wal};
 
-/// etcd's four lines, which scripts parse, then Quorate's release and the newest version of each
-/// format that it supports.
+/// Returns etcd's four version lines, which scripts parse, followed by Quorate's release and the
+/// newest supported version of each format.
 pub fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,10 +1,11 @@
-//! `quorateutl backup`: flags, credentials, signals and output around `quorate::continuous`.
+//! The `backup` commands: the flags, credentials, signal handling and output around
+//! `quorate::continuous`.
 
-use super::place::{PlaceFlags, Purpose};
+use super::place::{LocationFlags, Purpose};
 use crate::ctl::connect::Connection;
 use crate::ctl::password::Input;
 use crate::print::human_bytes;
-use crate::{Exit, beside};
+use crate::{Exit, with_suffix};
 use clap::{Args, Subcommand};
 use quorate::continuous::{
     self, Connector, HistoryListing, Observer, Options, Report, Selection, Status, Target,
@@ -22,14 +23,14 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(Subcommand)]
 pub enum Backup {
     /// Back up a running cluster continuously: snapshot all keyspaces, then record every change
-    Run(Box<Follow>),
+    Run(Box<BackupRun>),
     /// List the revisions, times and keyspaces that can be restored from a continuous backup. The list is grouped by history: a history is one cluster's unbroken sequence of revisions
     List {
         /// Backup location: a directory, or an s3://, gs:// or az:// URL
         #[arg(value_name = "LOCATION")]
         place: String,
         #[command(flatten)]
-        flags: PlaceFlags,
+        flags: LocationFlags,
     },
     /// Check a continuous backup: run a trial restore in a scratch directory, and check the backup's other files for damage
     Verify {
@@ -45,7 +46,7 @@ pub enum Backup {
 }
 
 #[derive(Args)]
-pub struct Follow {
+pub struct BackupRun {
     /// Backup location: a directory, or an s3://, gs:// or az:// URL
     #[arg(value_name = "LOCATION")]
     place: String,
@@ -67,7 +68,7 @@ pub struct Follow {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    flags: PlaceFlags,
+    flags: LocationFlags,
 }
 
 /// Which state of a continuous backup a command reads.
@@ -86,7 +87,7 @@ pub struct StateFlags {
     #[arg(long)]
     cluster_id: Option<String>,
     #[command(flatten)]
-    pub place: PlaceFlags,
+    pub place: LocationFlags,
 }
 
 impl StateFlags {
@@ -100,7 +101,7 @@ impl StateFlags {
         }
     }
 
-    /// For a source that turns out to be a file.
+    /// Rejects the flags that need a continuous backup. Called when the source is a snapshot file.
     pub fn refuse_for_file(&self) -> Result<(), String> {
         if self.to_revision.is_some() || self.to_time.is_some() || self.history.is_some() {
             let why = "--to-revision, --to-time and --history need a continuous backup: a \
@@ -111,7 +112,7 @@ impl StateFlags {
     }
 }
 
-/// A bare number counts in units of `SECONDS`.
+/// Parses a duration. A bare number is multiplied by `SECONDS`.
 fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     let bare =
         text.parse::<u64>().ok().map(|count| Duration::from_secs(count.saturating_mul(SECONDS)));
@@ -121,7 +122,7 @@ fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// A time without a fraction stands for its whole second.
+/// Parses an RFC 3339 time. A time without fractional seconds covers that whole second.
 fn time(text: &str) -> Result<Target, String> {
     let time = chrono::DateTime::parse_from_rfc3339(text);
     let time = time.map_err(|error| {
@@ -169,7 +170,7 @@ impl Backup {
     }
 }
 
-/// What a restore yields, a line for each keyspace and each warning.
+/// Describes the restored state, with one line for each keyspace and each warning.
 pub fn describe(report: &Report) -> String {
     let mut out = String::new();
     for keyspace in &report.keyspaces {
@@ -243,7 +244,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
     Exit::fail(1, problems)
 }
 
-impl Follow {
+impl BackupRun {
     async fn run(&self) -> Result<Exit, String> {
         let handler =
             |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
@@ -289,7 +290,7 @@ struct Cluster {
 
 impl Connector for Cluster {
     fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>> {
-        Box::pin(async { Ok(self.connection.all().await?) })
+        Box::pin(async { Ok(self.connection.resolve_endpoints().await?) })
     }
 
     fn connect<'a>(
@@ -300,7 +301,8 @@ impl Connector for Cluster {
         Box::pin(async move {
             let mut connection = self.connection.clone();
             connection.keyspace = keyspace.map(str::to_string).or(connection.keyspace);
-            // A channel without a deadline has none for Authenticate either.
+            // The streaming channel has no timeout, not even for Authenticate, so limit the whole
+            // connection attempt.
             let limit = connection.command_timeout * 2 + connection.dial_timeout;
             if !self.waits && !connection.dial_timeout.is_zero() {
                 connection.command_timeout = Duration::ZERO;
@@ -326,10 +328,10 @@ impl Observer for Output {
 
     fn status(&self, status: &Status) {
         let Some(file) = &self.metrics_file else { return };
-        let aside = beside(file, "part");
-        // A collector that reads meanwhile gets the old file or the new one.
+        let partial = with_suffix(file, "part");
+        // Write and then rename, so that a concurrent scrape never reads a partial file.
         let written =
-            std::fs::write(&aside, metrics(status)).and_then(|()| std::fs::rename(&aside, file));
+            std::fs::write(&partial, metrics(status)).and_then(|()| std::fs::rename(&partial, file));
         if let (false, Err(error)) =
             (self.has_failed.swap(written.is_err(), Ordering::Relaxed), written)
         {

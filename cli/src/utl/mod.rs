@@ -1,5 +1,5 @@
-//! `quorateutl`: what is done with files while no server uses them. Commands, flags and output of
-//! `snapshot` and `hashkv` are etcdutl's.
+//! `quorateutl`, the tool for snapshots, continuous backups and the data directories of stopped
+//! members. The commands, flags and output of `snapshot` and `hashkv` match etcdutl.
 
 pub(super) mod follow;
 mod packed;
@@ -29,7 +29,7 @@ use std::sync::Arc;
 #[derive(Parser)]
 #[command(name = "quorateutl", about = "Offline tools and backups for Quorate and etcd data")]
 #[command(infer_subcommands = true)]
-struct Typed {
+struct Cli {
     /// Output format: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
@@ -143,22 +143,23 @@ enum Snapshot {
     },
 }
 
-/// Runs the command line (program name first) and says how the process should end.
+/// Runs a command line, which starts with the program name, and returns the exit code and final
+/// output.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quorateutl");
-    let typed: Typed = match read(command(), args) {
-        Ok(typed) => typed,
+    let cli: Cli = match read(command(), args) {
+        Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    typed.run(version).unwrap_or_else(|error| Exit::fail(1, format!("Error: {error}\n")))
+    cli.run(version).unwrap_or_else(|error| Exit::fail(1, format!("Error: {error}\n")))
 }
 
-/// For its manual.
+/// Returns the clap definition of `quorateutl`, including its examples.
 pub fn command() -> clap::Command {
-    examples::added(Typed::command(), examples::UTL)
+    examples::add_examples(Cli::command(), examples::UTL)
 }
 
-/// Versions of the API whose members may be started on one data directory.
+/// The etcd versions that `migrate` accepts. Quorate uses the same data directory for all of them.
 const VERSIONS: [&str; 3] = ["3.5", "3.6", "3.7"];
 
 fn migrate(disk: &Arc<dyn Disk>, data_dir: &Path, target: &str) -> Result<Exit, String> {
@@ -175,7 +176,8 @@ fn migrate(disk: &Arc<dyn Disk>, data_dir: &Path, target: &str) -> Result<Exit, 
     Ok(Exit::print("storage version up-to-date\n"))
 }
 
-/// What root writes into a service's directory, the service could not read.
+/// Refuses to run as root on another user's data directory, because that user's service could not
+/// read the files that root writes.
 fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
@@ -188,10 +190,11 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     }
 }
 
-/// Defragments a stopped member's store. etcdctl 3.4 and 3.5 offer this too, so `ctl` does.
+/// Defragments a stopped member's store. `ctl defrag --data-dir` also calls this, to match etcdctl
+/// 3.4 and 3.5.
 pub(super) fn defrag(data_dir: &Path) -> Result<Exit, String> {
     check_owner(data_dir, rustix::process::geteuid().as_raw())?;
-    let _shown = Progress::of_reading("defrag", &data_dir.join("member/snap/db"), 1);
+    let _progress = Progress::of_reading("defrag", &data_dir.join("member/snap/db"), 1);
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     let done = rewrite(&disk, data_dir).map_err(|error| error.to_string())?;
     let [before, after] = [done.0, done.1].map(human_bytes);
@@ -202,19 +205,19 @@ pub(super) fn defrag(data_dir: &Path) -> Result<Exit, String> {
     )))
 }
 
-/// With its directory, which has to be synced when a file in it is new.
+/// Makes `path` absolute, so that it has a parent directory to sync after the file is created.
 fn absolute(path: &Path) -> Result<PathBuf, String> {
     std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-impl Typed {
+impl Cli {
     fn run(&self, version: String) -> Result<Exit, String> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let format = Format::named(&self.write_out)?;
         match &self.command {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
-            Command::Completion(asked) => {
-                Ok(Exit::print(manual::completion_as_called(command(), asked.shell)))
+            Command::Completion(completion) => {
+                Ok(Exit::print(manual::completion_as_called(command(), completion.shell)))
             }
             Command::Manual { dir } => match manual::write(dir) {
                 Ok(()) => Ok(Exit::print("")),
@@ -225,7 +228,7 @@ impl Typed {
             }
             Command::Verify { data_dir, wal_dir } => {
                 format.check_text()?;
-                let _shown = Progress::of_reading("verify", &data_dir.join("member/snap/db"), 1);
+                let _progress = Progress::of_reading("verify", &data_dir.join("member/snap/db"), 1);
                 verify::verify(disk, data_dir, wal_dir.as_deref())
                     .map_err(|error| error.to_string())
             }
@@ -250,11 +253,12 @@ mod tests {
     fn root_does_not_write_into_a_directory_of_the_service() {
         let dir = std::env::temp_dir().join(format!("quorate-owner-{}", std::process::id()));
         std::fs::create_dir_all(dir.join("member")).expect("it can be made");
-        // Whoever may not give it away is not root either.
+        // If this fails, the test is not running as root, so the directory already has a non-root
+        // owner.
         let _ = std::os::unix::fs::chown(dir.join("member"), Some(4711), None);
         assert!(check_owner(&dir, 0).is_err_and(|why| why.contains("runuser")));
         assert_eq!(check_owner(&dir, 4711), Ok(()));
-        std::fs::remove_dir_all(dir).expect("it is ours");
+        std::fs::remove_dir_all(dir).expect("remove the test directory");
     }
 
     #[test]

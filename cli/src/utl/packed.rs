@@ -1,5 +1,6 @@
-//! Snapshots that gzip or zip has packed. They are recognized by their content, not their name, and
-//! unpacked into a temporary file, because a snapshot is read in random order.
+//! Reads snapshots that are compressed with gzip or zip. The format is detected from the content,
+//! not the file name. The snapshot is unpacked into a temporary file, because reading it needs
+//! random access.
 
 use super::place::temporary;
 use crate::progress::Progress;
@@ -15,22 +16,24 @@ use std::path::{Path, PathBuf};
 const GZIP: [u8; 3] = [0x1f, 0x8b, 8];
 const ZIP: [u8; 4] = *b"PK\x03\x04";
 
-/// A backup file that can be read. An unpacked copy is deleted when this is dropped.
-pub struct Readable {
+/// An uncompressed backup file: the original, or a temporary unpacked copy that is deleted on drop.
+pub struct UnpackedFile {
     pub path: PathBuf,
     /// The file that the user named, if `path` is its unpacked copy.
     packed: Option<PathBuf>,
 }
 
-impl Readable {
-    /// Unpacks `file` if it is packed: into `dir` if that exists, else into the temporary directory.
-    pub fn of(file: &Path, dir: Option<&Path>) -> Result<Readable, String> {
+impl UnpackedFile {
+    /// Unpacks `file` if it is compressed: into `dir` if that exists, and otherwise into the
+    /// temporary directory.
+    pub fn of(file: &Path, dir: Option<&Path>) -> Result<UnpackedFile, String> {
         let mut magic = [0; 4];
         let opened = File::open(file).ok().filter(|it| it.read_exact_at(&mut magic, 0).is_ok());
         let Some(packed) = opened.filter(|_| magic == ZIP || magic.starts_with(&GZIP)) else {
-            // Without links and `..`, so that the WAL beside the file is found however it is named.
+            // Resolve links and `..`, so that the WAL next to the file is found however the path is
+            // spelled.
             let path = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_path_buf());
-            return Ok(Readable { path, packed: None });
+            return Ok(UnpackedFile { path, packed: None });
         };
         let mut path = temporary("unpacked");
         if let (Some(dir), Some(name)) = (dir.filter(|dir| dir.is_dir()), path.file_name()) {
@@ -39,25 +42,28 @@ impl Readable {
         let failed = |error: &dyn Error| {
             format!("cannot unpack {} into {}: {error}", file.display(), path.display())
         };
-        // A process with the same id may have been killed here. The copy holds the cluster's secrets.
+        // Remove a copy left by a killed process with the same PID. The new copy is private,
+        // because it holds the cluster's secrets.
         let _ = std::fs::remove_file(&path);
         let copy = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let mut copy = copy.map_err(|error| failed(&error))?;
-        let readable = Readable { path: path.clone(), packed: Some(file.to_path_buf()) };
-        let _shown = Progress::of_reading("unpack", file, 1);
+        let readable = UnpackedFile { path: path.clone(), packed: Some(file.to_path_buf()) };
+        let _progress = Progress::of_reading("unpack", file, 1);
         unpack(packed, magic == ZIP, &mut copy).map_err(|error| failed(&*error))?;
         Ok(readable)
     }
 
-    /// Whatever lies beside an unpacked copy is not its WAL.
-    pub fn wal(&self, asked: WalSource) -> WalSource {
-        match (asked, &self.packed) {
+    /// Returns the WAL source to use. An unpacked copy has no WAL of its own, so no WAL is looked
+    /// for next to it.
+    pub fn wal(&self, requested: WalSource) -> WalSource {
+        match (requested, &self.packed) {
             (WalSource::Beside, Some(_)) => WalSource::Ignore,
-            (asked, _) => asked,
+            (requested, _) => requested,
         }
     }
 
-    /// An error's text, with the user's name for the file.
+    /// Returns the text of `error`, with the temporary path replaced by the file name that the user
+    /// gave.
     pub fn explain(&self, error: impl ToString) -> String {
         let Some(packed) = &self.packed else { return error.to_string() };
         let name = format!("the content of {}", packed.display());
@@ -65,7 +71,7 @@ impl Readable {
     }
 }
 
-impl Drop for Readable {
+impl Drop for UnpackedFile {
     fn drop(&mut self) {
         if self.packed.is_some() {
             let _ = std::fs::remove_file(&self.path);
@@ -73,14 +79,14 @@ impl Drop for Readable {
     }
 }
 
-/// Checks the archive's checksum as well.
+/// Decompresses `packed` into `copy`, and verifies the archive's checksum.
 fn unpack(packed: File, is_zip: bool, copy: &mut File) -> Result<(), Box<dyn Error>> {
     let modified = packed.metadata()?.modified()?;
     match is_zip {
         true => unzip(packed, copy)?,
         false => drop(io::copy(&mut MultiGzDecoder::new(packed), copy)?),
     }
-    // The age of a snapshot of etcd's is taken from this time.
+    // Keep the modification time, because the age of an etcd snapshot is derived from it.
     Ok(copy.set_modified(modified)?)
 }
 
@@ -89,7 +95,7 @@ fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
     let archive = ZipArchive::from_file(packed, &mut buffer)?;
     let (mut entries, mut found) = (archive.entries(&mut buffer), None);
     while let Some(entry) = entries.next_entry()? {
-        // macOS adds a file of attributes for each file.
+        // macOS adds an attribute file under `__MACOSX/` for each file.
         if entry.is_dir() || entry.file_path().as_ref().starts_with(b"__MACOSX/") {
             continue;
         }

@@ -1,5 +1,5 @@
-//! The location of a continuous backup, a directory or a bucket, as a `continuous::ObjectStore`; and the scratch
-//! directory for working on it.
+//! Opens the location of a continuous backup, which is a directory or a bucket, as a
+//! `continuous::ObjectStore`. Also manages the scratch directory for temporary files.
 
 use crate::ctl::connect::timeout;
 use bytes::Bytes;
@@ -19,18 +19,20 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 
-/// S3 takes up to 10,000 parts of at least 5 MiB.
+/// Size of one part of a multipart upload. S3 accepts up to 10,000 parts of at least 5 MiB each.
 const PART_BYTES: usize = 8 << 20;
-/// An upload shows no progress until it ends, so it is given this many times the timeout.
+/// Timeout of an upload request as a multiple of `--store-timeout`. It is longer because an upload
+/// shows no progress until it ends.
 const UPLOAD_TIMEOUTS: u32 = 10;
-/// Consecutive requests that deliver nothing before a download fails.
+/// Number of consecutive requests that deliver no data before a download fails.
 const DOWNLOAD_ATTEMPTS: u32 = 3;
-/// The age at which a partial file in a directory is taken to be left by a killed process.
+/// Age after which a partial file in a backup directory is assumed to be left over from a killed
+/// process.
 const PART_AGE: Duration = Duration::from_secs(3600);
 const SCRATCH_PREFIX: &str = ".quorate-scratch-";
 
 #[derive(Args, Clone)]
-pub struct PlaceFlags {
+pub struct LocationFlags {
     /// For a continuous backup: how long to wait for a response from the object store before a request fails
     #[arg(long, default_value = "30s", value_parser = timeout, env = "QUORATE_STORE_TIMEOUT")]
     #[arg(value_name = "DURATION")]
@@ -41,7 +43,7 @@ pub struct PlaceFlags {
 }
 
 /// An opened location. Its scratch directory is removed when it is dropped.
-pub struct Place {
+pub struct OpenLocation {
     pub location: Location,
     store: Arc<Store>,
     _scratch: Option<Scratch>,
@@ -50,22 +52,23 @@ pub struct Place {
 /// What a command does with a location.
 #[derive(Clone, Copy)]
 pub enum Purpose<'a> {
-    /// Creates a directory that does not exist.
+    /// Writes a backup. The directory is created if it does not exist.
     Write,
-    /// Needs no scratch directory.
+    /// Lists the backup, which needs no scratch directory.
     List,
-    /// With the directory to prefer for scratch files.
+    /// Reads the backup. The path is the preferred parent of the scratch directory.
     Read(Option<&'a Path>),
 }
 
-/// Whether a path given in place of a snapshot names a continuous backup.
+/// Returns whether a path that was given in place of a snapshot names a continuous backup.
 pub fn is_location(path: &Path) -> bool {
     path.to_string_lossy().contains("://") || path.is_dir()
 }
 
-impl PlaceFlags {
-    /// `name` is a directory, or a URL: `s3://bucket/path`, `gs://`, `az://`.
-    pub fn open(&self, name: &str, purpose: Purpose<'_>) -> Result<Place, String> {
+impl LocationFlags {
+    /// Opens the backup location `name`, which is a directory or a URL (`s3://bucket/path`, `gs://`
+    /// or `az://`).
+    pub fn open(&self, name: &str, purpose: Purpose<'_>) -> Result<OpenLocation, String> {
         let directory = name.strip_prefix("file://").or((!name.contains("://")).then_some(name));
         let opened = match directory {
             Some(directory) => open_directory(Path::new(directory), purpose),
@@ -78,7 +81,8 @@ impl PlaceFlags {
             timeout: self.store_timeout,
             aborts: Mutex::default(),
         });
-        // A container image may have no temporary directory.
+        // Try several parents for the scratch directory, because a container image may have no
+        // temporary directory.
         let (temporary, current) = (std::env::temp_dir(), Path::new("."));
         let candidates: Vec<&Path> = match (&self.scratch_dir, purpose) {
             (_, Purpose::List) => Vec::new(),
@@ -93,11 +97,11 @@ impl PlaceFlags {
         let scratch = (!candidates.is_empty()).then(|| Scratch::create(&candidates)).transpose()?;
         let path = scratch.as_ref().map(|scratch| scratch.path.clone()).unwrap_or_default();
         let location = Location { store: store.clone(), disk: Arc::new(OsDisk), scratch: path };
-        Ok(Place { location, store, _scratch: scratch })
+        Ok(OpenLocation { location, store, _scratch: scratch })
     }
 }
 
-impl Place {
+impl OpenLocation {
     /// Waits until interrupted uploads have been aborted.
     pub async fn close(self) {
         let aborts =
@@ -114,7 +118,7 @@ fn text(error: impl std::fmt::Display) -> String {
 
 fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, String> {
     if matches!(purpose, Purpose::Write) {
-        // A backup is as secret as the cluster.
+        // Keep the directory private, because a backup holds all of the cluster's secrets.
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(text)?;
         remove_partial_files(directory);
     } else if !directory
@@ -145,14 +149,16 @@ fn open_bucket(url: &str) -> Result<Opened, String> {
         .map_err(text)
 }
 
-/// object_store also takes names such as `token` and `region`, which in the environment mean something else.
+/// Selects the cloud providers' environment variables as options for `object_store`. It would also
+/// accept generic names such as `token` and `region`, which mean something else in the environment.
 fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
     let is_meant = |name: &str| {
-        // Azure's managed identities are announced in the last one.
+        // Azure's managed identities use `IDENTITY_ENDPOINT`, which has no prefix.
         ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|it| name.starts_with(it))
             || name == "IDENTITY_ENDPOINT"
     };
-    // The client's own timeout includes the whole body. `Store` limits silence instead.
+    // Disable the HTTP client's timeout, which covers the whole body. `Store` applies an idle
+    // timeout instead.
     let defaults = [("timeout".to_string(), "30days".to_string())];
     defaults.into_iter().chain(variables.filter(|(name, _)| is_meant(name))).collect()
 }
@@ -181,7 +187,7 @@ struct Store {
     aborts: Mutex<JoinSet<()>>,
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     request: impl Future<Output = object_store::Result<T>>,
 ) -> object_store::Result<T> {
@@ -191,8 +197,8 @@ async fn within<T>(
     })
 }
 
-/// A multipart upload that is aborted unless it is completed, also when its future is dropped. A bucket charges
-/// for the parts of an unfinished upload, and does not list them.
+/// A multipart upload that is aborted on drop unless it has completed. A bucket charges for the
+/// parts of an unfinished upload, but does not list them.
 struct Upload<'a> {
     store: &'a Store,
     upload: Option<Box<dyn MultipartUpload>>,
@@ -205,21 +211,21 @@ impl Drop for Upload<'_> {
         let mut aborts = self.store.aborts.lock().unwrap_or_else(PoisonError::into_inner);
         while aborts.try_join_next().is_some() {}
         aborts.spawn(async move {
-            if let Err(error) = within(limit, upload.abort()).await {
+            if let Err(error) = with_timeout(limit, upload.abort()).await {
                 eprintln!("warning: an unfinished upload could not be aborted: {error}");
             }
         });
     }
 }
 
-/// The next part, and whether it is the last one.
+/// Returns the next part of an upload, and whether it is the last part.
 async fn next_part(chunks: Chunks<'_>) -> Result<(PutPayload, bool), String> {
     let (mut part, mut bytes) = (Vec::<Bytes>::new(), 0);
     while bytes < PART_BYTES {
         let Some(chunk) = chunks.next() else { break };
         part.push(chunk?);
         bytes += part[part.len() - 1].len();
-        // Chunks are compressed on this thread, which the watches share.
+        // Yield, because chunks are compressed on the thread that also serves the watch streams.
         tokio::task::yield_now().await;
     }
     Ok((part.into_iter().collect(), bytes < PART_BYTES))
@@ -234,37 +240,38 @@ impl Store {
         let limit = self.timeout * UPLOAD_TIMEOUTS;
         let (mut part, mut is_last) = next_part(chunks).await?;
         if is_last {
-            return within(limit, self.inner.put(&key, part)).await.map(drop).map_err(text);
+            return with_timeout(limit, self.inner.put(&key, part)).await.map(drop).map_err(text);
         }
-        let upload = within(self.timeout, self.inner.put_multipart(&key)).await.map_err(text)?;
+        let upload = with_timeout(self.timeout, self.inner.put_multipart(&key)).await.map_err(text)?;
         let mut guard = Upload { store: self, upload: None };
         let upload = guard.upload.insert(upload);
         while part.content_length() > 0 {
-            within(limit, upload.put_part(part)).await.map_err(text)?;
+            with_timeout(limit, upload.put_part(part)).await.map_err(text)?;
             if is_last {
                 break;
             }
             (part, is_last) = next_part(chunks).await?;
         }
-        within(limit, upload.complete()).await.map_err(text)?;
+        with_timeout(limit, upload.complete()).await.map_err(text)?;
         guard.upload = None;
         Ok(())
     }
 
-    /// Takes as long as it needs while bytes arrive, and continues where a broken request ended.
+    /// Downloads an object. There is no time limit while data keeps arriving, and a broken request
+    /// is resumed at its last offset.
     async fn download(&self, key: Key, sink: Sink<'_>) -> Result<(), String> {
         let (mut offset, mut version, mut attempts) = (0, None, 0);
         loop {
             let range = (offset > 0).then_some(GetRange::Offset(offset));
             let options = GetOptions { range, if_match: version.clone(), ..GetOptions::default() };
             attempts += 1;
-            let error = match within(self.timeout, self.inner.get_opts(&key, options)).await {
+            let error = match with_timeout(self.timeout, self.inner.get_opts(&key, options)).await {
                 Ok(answer) => {
                     let size = answer.meta.size;
                     version.clone_from(&answer.meta.e_tag);
                     let mut body = answer.into_stream();
                     loop {
-                        match within(self.timeout, async { body.next().await.transpose() }).await {
+                        match with_timeout(self.timeout, async { body.next().await.transpose() }).await {
                             Ok(Some(chunk)) => {
                                 (offset, attempts) = (offset + chunk.len() as u64, 0);
                                 sink(chunk)?;
@@ -292,7 +299,7 @@ impl ObjectStore for Store {
         Box::pin(async move {
             let (mut objects, mut found) = (self.inner.list(Some(&self.prefix)), Vec::new());
             while let Some(object) =
-                within(self.timeout, async { objects.next().await.transpose() })
+                with_timeout(self.timeout, async { objects.next().await.transpose() })
                     .await
                     .map_err(text)?
             {
@@ -318,7 +325,7 @@ impl ObjectStore for Store {
 
     fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
         Box::pin(async move {
-            match within(self.timeout, self.inner.delete(&self.key(name))).await {
+            match with_timeout(self.timeout, self.inner.delete(&self.key(name))).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(()),
                 deleted => deleted.map_err(text),
             }
@@ -326,7 +333,8 @@ impl ObjectStore for Store {
     }
 }
 
-/// A private directory, locked while it is in use so that those of killed processes can be told apart.
+/// A private scratch directory. It is locked while in use, so that directories left by killed
+/// processes can be recognized and removed.
 struct Scratch {
     path: PathBuf,
     _lock: File,
@@ -349,7 +357,7 @@ impl Scratch {
 
     fn create_in(parent: &Path) -> std::io::Result<Scratch> {
         for entry in entries(parent) {
-            // A new one may not be locked yet.
+            // Skip recent directories, whose owner may not have locked them yet.
             if entry.file_name().to_string_lossy().starts_with(SCRATCH_PREFIX)
                 && entry.file_type().is_ok_and(|kind| kind.is_dir())
                 && age(&entry) > Duration::from_secs(10)
@@ -365,7 +373,8 @@ impl Scratch {
         let path = parent.join(format!("{SCRATCH_PREFIX}{:x}", u64::from_be_bytes(random)));
         DirBuilder::new().mode(0o700).create(&path)?;
         let lock = File::open(&path)?;
-        // Where locks are not supported, no other process gets one either, and so none removes this.
+        // If the file system does not support locks, no other process can lock this directory
+        // either, so none will remove it.
         let _ = lock.try_lock();
         Ok(Scratch { path, _lock: lock })
     }
@@ -377,7 +386,8 @@ impl Drop for Scratch {
     }
 }
 
-/// A name for a file that is needed while this process lives. Removes those of processes that were killed.
+/// Returns a path for a temporary file of this process, and removes such files left by killed
+/// processes.
 pub fn temporary(what: &str) -> PathBuf {
     let dir = Some(std::env::temp_dir()).filter(|dir| dir.is_dir()).unwrap_or_else(|| ".".into());
     let prefix = format!("quorate-{what}-");

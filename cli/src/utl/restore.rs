@@ -1,10 +1,11 @@
-//! `quorateutl snapshot restore`: a backup becomes the data directory of a new cluster's member.
+//! The `snapshot restore` command, which turns a backup into the data directory of one member of a
+//! new cluster.
 //!
-//! The flags are the server's, and mean what they mean there: who the member is and who the others are is
-//! worked out by the very code that founds a cluster.
+//! The flags have the same meaning as the server's. The member and cluster IDs are computed by the
+//! same code that bootstraps a cluster.
 
 use super::follow::{StateFlags, describe};
-use super::packed::Readable;
+use super::packed::UnpackedFile;
 use super::place::{Purpose, is_location};
 use super::source::{WalFlags, describe_restored};
 use crate::config::parse_cluster;
@@ -69,7 +70,8 @@ pub struct Restore {
     initial_memory_map_size: Option<u64>,
 }
 
-/// See `backup::BackgroundHash`.
+/// Starts verifying the snapshot's checksum on another thread, and returns a function that waits
+/// for the result. Implements `backup::BackgroundHash`.
 fn hash_in_background(sum: Sum) -> Box<dyn FnOnce() -> Result<(), RestoreError>> {
     let own = sum.clone();
     match std::thread::Builder::new().spawn(move || own.check()) {
@@ -92,10 +94,10 @@ impl Restore {
             Ok(config) => config,
             Err(exit) => return Ok(exit),
         };
-        // Unlike the server, etcdutl does not adapt the default list to --name.
+        // Unlike the server, etcdutl does not adapt the default `--initial-cluster` to `--name`.
         config.initial_cluster =
             parse_cluster(&self.initial_cluster).map_err(|it| it.to_string())?;
-        // Whoever's it is: nothing of it is touched.
+        // Never overwrite an existing store, whichever member it belongs to.
         let taken = disk.exists(&config.data_dir.join("member/snap/db"));
         if taken.map_err(|error| error.to_string())? {
             let directory = config.data_dir.display();
@@ -110,7 +112,7 @@ impl Restore {
         let io = tokio_backend::io(runtime.handle().clone());
         let boot = runtime.block_on(serve::boot_config(&config, &io))?;
         let Founding::New { members, .. } = boot.founding else {
-            unreachable!("there is no member, and the flags found one")
+            unreachable!("an empty data directory always bootstraps a new cluster")
         };
         let (node, incarnation) = (boot.core.node, boot.core.incarnation);
         let mut wanted = RestoreConfig::new(&config.data_dir, members, node, incarnation);
@@ -134,16 +136,17 @@ impl Restore {
                 member.peer_urls.join(","),
                 done.cluster
             )
-            .expect("a String takes all");
+            .expect("writing to a String cannot fail");
         }
         let (file, directory) = (self.file.display(), config.data_dir.display());
         let revision = done.keyspaces[0].revision;
         writeln!(text, "restored snapshot {file} into {directory}: revision {revision}")
-            .expect("a String takes all");
+            .expect("writing to a String cannot fail");
         Ok(Exit::print(text))
     }
 
-    /// Also returns the lines that say which state was restored.
+    /// Restores a continuous backup. Also returns the output lines that describe the restored
+    /// state.
     fn restore_continuous(
         &self,
         disk: &Arc<dyn Disk>,
@@ -167,10 +170,11 @@ impl Restore {
         wanted: &RestoreConfig,
     ) -> Result<RestoreReport, String> {
         self.state.refuse_for_file()?;
-        // The file system of the data directory has room for a snapshot; the temporary one may not.
+        // Unpack next to the data directory, whose file system has space for a snapshot. The
+        // temporary directory may not.
         let data_dir = std::path::absolute(&wanted.data_dir).map_err(|error| error.to_string())?;
         let is_writable = |dir: &&Path| rustix::fs::access(*dir, Access::WRITE_OK).is_ok();
-        let readable = Readable::of(&self.file, data_dir.parent().filter(is_writable))?;
+        let readable = UnpackedFile::of(&self.file, data_dir.parent().filter(is_writable))?;
         let options = RestoreOptions {
             skip_hash_check: self.skip_hash_check,
             allow_incomplete: self.allow_incomplete,
@@ -179,12 +183,12 @@ impl Restore {
         };
         // The file is read once for its hash and once for its contents.
         let passes = if self.skip_hash_check { 1 } else { 2 };
-        let _shown = Progress::of_reading("restore", &readable.path, passes);
+        let _progress = Progress::of_reading("restore", &readable.path, passes);
         backup::restore_file(disk, &readable.path, &options, wanted)
             .map_err(|error| readable.explain(error))
     }
 
-    /// The flags that the server will be started with.
+    /// Returns the flags that the restored member will be started with.
     fn server_flags(&self) -> Vec<OsString> {
         let mut flags = Vec::new();
         let mut flag = |name: &str, value: OsString| {

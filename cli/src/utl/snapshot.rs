@@ -1,10 +1,10 @@
-//! `quorateutl snapshot status` and `save`, and `hashkv`.
+//! The `snapshot status`, `snapshot save` and `hashkv` commands of `quorateutl`.
 
 use super::source::{self, WalFlags};
-use crate::ctl::page::{Format, Forms, Page, Table};
+use crate::ctl::page::{Format, Renderings, Printer, Table};
 use crate::print::human_bytes;
 use crate::progress::Progress;
-use crate::{Exit, beside};
+use crate::{Exit, with_suffix};
 use quorate::backup::{Image, KeyspaceSummary, MissingKeyspace, SnapshotWriter, Source, WalSource};
 use quorate::btree::{Store, StoreIdentity, StoreOptions};
 use quorate::io::Disk;
@@ -15,30 +15,31 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// One row in the form that was asked for.
-fn tell(
+/// Prints a one-row result in the requested format.
+fn print_row(
     format: Format,
     table: Table<'_>,
-    fields: &dyn Fn(&mut Page),
+    fields: &dyn Fn(&mut Printer),
     json: &serde_json::Value,
 ) -> Result<Exit, String> {
-    let forms = Forms {
-        simple: &|page| page.rows(&table),
+    let renderings = Renderings {
+        simple: &|out| out.rows(&table),
         fields: Some(fields),
         json: Some(json.to_string()),
         table: Some(&table),
         message: None,
     };
-    forms.print(format, false)?;
+    renderings.print(format, false)?;
     Ok(Exit::print(""))
 }
 
-/// `status --keyspaces`: one row for each keyspace, missing ones included.
+/// Runs `snapshot status --keyspaces`, which prints one row for each keyspace, including missing
+/// ones.
 pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, String> {
     let text = |error: RestoreError| error.to_string();
     let source = wal.open(file).map_err(text)?;
     let (held, missing) = (source.keyspaces().map_err(text)?, source.missing().map_err(text)?);
-    let no_quota = if crate::terminal::is_output() { "none" } else { "-" };
+    let no_quota = if crate::terminal::stdout_is_terminal() { "none" } else { "-" };
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
     for KeyspaceSummary { info, revision, replicas, .. } in &held {
         let phase = format!("{:?}", info.phase).to_lowercase();
@@ -59,32 +60,32 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
         rows.push([name.as_str(), "missing", "-", "-", "-"].map(String::from).to_vec());
     }
     let table: Table<'_> = (&["KEYSPACE", "STATE", "REVISION", "REPLICAS", "QUOTA"], rows);
-    let forms = Forms {
-        simple: &|page| page.rows_or_table(&table),
+    let renderings = Renderings {
+        simple: &|out| out.rows_or_table(&table),
         json: Some(json!({ "keyspaces": objects }).to_string()),
         table: Some(&table),
-        ..Forms::default()
+        ..Renderings::default()
     };
-    forms.print(format, false)?;
+    renderings.print(format, false)?;
     Ok(Exit::print(""))
 }
 
 pub fn status(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, String> {
     let source = wal.open(file).map_err(|error| error.to_string())?;
-    let shown = Progress::of_reading("status", file, 1);
+    let progress = Progress::of_reading("status", file, 1);
     let now = source.status().map_err(|error| error.to_string())?;
-    drop(shown);
+    drop(progress);
     let cells = [
         format!("{:x}", now.hash),
         now.revision.to_string(),
         now.total_keys.to_string(),
         human_bytes(now.total_bytes),
     ];
-    let fields = |page: &mut Page| {
-        page.field("Hash", now.hash);
-        page.field("Revision", now.revision);
-        page.field("Keys", now.total_keys);
-        page.field("Size", now.total_bytes);
+    let fields = |out: &mut Printer| {
+        out.field("Hash", now.hash);
+        out.field("Revision", now.revision);
+        out.field("Keys", now.total_keys);
+        out.field("Size", now.total_bytes);
     };
     let json = json!({
         "hash": now.hash,
@@ -93,7 +94,7 @@ pub fn status(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, Strin
         "totalSize": now.total_bytes,
     });
     let names = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"];
-    tell(format, (&names, vec![cells.to_vec()]), &fields, &json)
+    print_row(format, (&names, vec![cells.to_vec()]), &fields, &json)
 }
 
 /// Opens each data directory with its WAL, which must exist.
@@ -128,7 +129,8 @@ fn open_members(
     data_dirs.iter().enumerate().map(open).collect()
 }
 
-/// Writes the newest state of each keyspace among the data directories. An incomplete file is kept.
+/// Writes a snapshot with the newest replica of each keyspace among the data directories. If
+/// keyspaces are missing, the file is kept but the command fails.
 pub fn save(
     disk: &Arc<dyn Disk>,
     file: &Path,
@@ -145,7 +147,7 @@ pub fn save(
     let mut err = String::new();
     for (group, &at) in &origins {
         let name = names.get(group).map_or("default", |info| &info.name);
-        let revision = stores[at].view(*group).expect("it was taken from there").revision();
+        let revision = stores[at].view(*group).expect("the keyspace came from this store").revision();
         let from = data_dirs[at].display();
         err += &format!("keyspace {name:?}: revision {revision}, from {from}\n");
     }
@@ -155,8 +157,8 @@ pub fn save(
         err += &source::warnings(&warnings, &[]);
     }
     let missing = image.missing();
-    let partial = beside(file, "part");
-    // What an earlier attempt has left.
+    let partial = with_suffix(file, "part");
+    // Remove any partial file from an earlier attempt.
     let _ = disk.unlink(&partial);
     let write = || {
         SnapshotWriter::of_image(image).write_file(&**disk, &partial)?;
@@ -195,30 +197,31 @@ pub fn hash(
             ReadError::Storage(error) => error.to_string(),
         })
     };
-    let shown = Progress::of_reading("hashkv", file, 1);
+    let progress = Progress::of_reading("hashkv", file, 1);
     let hash = match source {
         Source::Store(store) => {
             hashed(store.view(GroupId::ROOT).expect("every store has the default keyspace"))?
         }
-        // The hash leaves out what is compacted, for which the keys have to be in order.
+        // Load the snapshot into a temporary store, because excluding compacted versions from the
+        // hash needs the keys in order.
         Source::Snapshot(mut snapshot) => {
-            let aside = beside(file, "hashing");
-            let _ = disk.unlink(&aside);
+            let scratch = with_suffix(file, "hashing");
+            let _ = disk.unlink(&scratch);
             let identity = StoreIdentity::default();
-            let store = Store::create(disk.clone(), &aside, identity, StoreOptions::default());
+            let store = Store::create(disk.clone(), &scratch, identity, StoreOptions::default());
             let hash = store.map_err(RestoreError::from).and_then(|store| snapshot.fill(&store));
             let hash = hash.map_err(text).and_then(|keyspaces| hashed(keyspaces[0].view()));
-            let _ = disk.unlink(&aside);
+            let _ = disk.unlink(&scratch);
             hash?
         }
     };
-    drop(shown);
+    drop(progress);
     let cells =
         [hash.hash.to_string(), hash.hash_revision.to_string(), hash.compact_revision.to_string()];
-    let fields = |page: &mut Page| {
-        page.field("Hash", hash.hash);
-        page.field("Hash revision", hash.hash_revision);
-        page.field("Compact revision", hash.compact_revision);
+    let fields = |out: &mut Printer| {
+        out.field("Hash", hash.hash);
+        out.field("Hash revision", hash.hash_revision);
+        out.field("Compact revision", hash.compact_revision);
     };
     let json = json!({
         "hash": hash.hash,
@@ -226,5 +229,5 @@ pub fn hash(
         "compactRevision": hash.compact_revision,
     });
     let names = ["HASH", "HASH REVISION", "COMPACT REVISION"];
-    tell(format, (&names, vec![cells.to_vec()]), &fields, &json)
+    print_row(format, (&names, vec![cells.to_vec()]), &fields, &json)
 }

@@ -1,7 +1,7 @@
-//! What the tools that read a backup file have in common: the flags for a store file's WAL, and the lines
-//! on standard error that give the file's revision, its age and what it lacks.
+//! Code shared by the commands that read a backup file: the flags for a store file's WAL, and the
+//! lines on standard error that report the file's revision, age and missing keyspaces.
 
-use super::packed::Readable;
+use super::packed::UnpackedFile;
 use clap::Args;
 use quorate::backup::{
     self, KeyspaceSummary, MissingKeyspace, RestoreReport, Source, Timestamp, WalSource,
@@ -11,7 +11,7 @@ use quorate::node::{RestoreError, RestoreSource as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Named keyspaces whose revisions are printed without being asked for.
+/// Maximum number of named keyspaces that are listed in the description of a file.
 const LISTED_MAX: usize = 20;
 
 #[derive(Args, Default)]
@@ -37,7 +37,7 @@ impl WalFlags {
     pub fn open(&self, file: &Path) -> Result<Source, RestoreError> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         // An unpacked copy stays readable through the open file after it is deleted.
-        let readable = Readable::of(file, None).map_err(RestoreError::NoSource)?;
+        let readable = UnpackedFile::of(file, None).map_err(RestoreError::NoSource)?;
         let source = backup::open_with(&disk, &readable.path, &readable.wal(self.source()))
             .map_err(|error| RestoreError::NoSource(readable.explain(error)))?;
         let replayed = match &source {
@@ -50,7 +50,8 @@ impl WalFlags {
     }
 }
 
-/// The lines for a restore that has left out `skipped` revisions after the backup's.
+/// Describes a restored backup file. `skipped` is the `--bump-revision` amount, which is subtracted
+/// to show the backup's own revisions.
 pub fn describe_restored(file: &Path, report: &RestoreReport, skipped: i64) -> String {
     let mut keyspaces = report.keyspaces.clone();
     keyspaces.iter_mut().for_each(|keyspace| keyspace.revision -= skipped);

@@ -1,5 +1,5 @@
-//! `quorateutl verify`: the server's verdict on a data directory, then every page of its store and
-//! every record of its WAL, read and checked. Nothing is changed.
+//! The `verify` command. It runs the server's startup checks on a data directory, and then reads
+//! and checks every page of the store and every record of the WAL. It modifies nothing.
 
 use crate::Exit;
 use quorate::backup;
@@ -42,11 +42,11 @@ fn verify_etcd(disk: &Arc<dyn Disk>, path: &Path) -> Result<Exit, Box<dyn Error>
 }
 
 fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<dyn Error>> {
-    // What another process writes meanwhile would look damaged.
+    // Lock the directory, because concurrent writes by another process would look like corruption.
     let _lock = boot::lock_existing(&**disk, &location.data_dir)?;
     let path = location.data_dir.join("member/snap/db");
     let store = Store::open_to_read(disk.clone(), &path, StoreOptions::default())?;
-    let mut exit = told(&path, &store.verify()?);
+    let mut exit = report_to_exit(&path, &store.verify()?);
     if exit.code != 0 {
         return Ok(exit);
     }
@@ -72,7 +72,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     Ok(exit)
 }
 
-fn told(path: &Path, report: &VerifyReport) -> Exit {
+fn report_to_exit(path: &Path, report: &VerifyReport) -> Exit {
     let mut text = format!(
         "{}: checkpoint {}, {} trees, {} entries ({} live), {} pages\n",
         path.display(),
@@ -83,13 +83,13 @@ fn told(path: &Path, report: &VerifyReport) -> Exit {
         report.pages
     );
     for problem in &report.problems {
-        writeln!(text, "offset {}: {}", problem.offset, problem.what).expect("a String takes all");
+        writeln!(text, "offset {}: {}", problem.offset, problem.what).expect("writing to a String cannot fail");
     }
     if report.is_clean() {
         text.push_str("no damage found\n");
         return Exit::print(text);
     }
-    writeln!(text, "Error: {} problems", report.problem_count).expect("a String takes all");
+    writeln!(text, "Error: {} problems", report.problem_count).expect("writing to a String cannot fail");
     Exit::fail(1, text)
 }
 
@@ -101,7 +101,7 @@ mod tests {
     fn problems_of_the_store_are_listed() {
         let mut report = VerifyReport { problem_count: 1, ..VerifyReport::default() };
         report.problems = vec![quorate::btree::Problem { offset: 7, what: "torn".to_string() }];
-        let exit = told(Path::new("db"), &report);
+        let exit = report_to_exit(Path::new("db"), &report);
         assert_eq!(exit.code, 1);
         assert!(exit.err.contains("offset 7: torn\nError: 1 problems\n"), "{}", exit.err);
     }

@@ -1,19 +1,20 @@
 //! Derives problems and their remedies from a survey of the members.
 
-use crate::ctl::survey::{SIGNING_IN, Survey, Told};
+use crate::ctl::survey::{AUTH_ERROR_PREFIX, Survey, EndpointReport};
 use crate::print::{human_bytes, human_limit};
 use quorate::api::proto::etcdserverpb::StatusResponse;
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// Entries that a member may be behind before that is reported.
+/// Number of Raft entries by which a member may lag before it is reported.
 const LAG_MAX: u64 = 5_000;
 /// The highest acceptable fsync p99, in seconds.
-const SYNC_MAX: f64 = 0.05;
-/// Begins the Status error of a member whose own disk is full. That raises no alarm while the
-/// others form a quorum.
+const FSYNC_P99_MAX: f64 = 0.05;
+/// Prefix of the Status error of a member whose own disk is full. A full disk raises no alarm while
+/// the other members form a quorum.
 const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
-/// Begins a series for a peer that the member refuses because the two started from different data.
+/// Prefix of the metric series for a peer that the member rejects because the two started from
+/// different data.
 const MISMATCH: &str = "quorate_peer_initial_state_mismatch{Remote=\"";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -40,37 +41,39 @@ impl Finding {
 }
 
 pub fn findings(survey: &Survey) -> Vec<Finding> {
-    // Members that cannot be reached from here may still reach each other.
+    // Members that this client cannot reach may still reach each other, so trust any reported
+    // leader.
     let has_leader = statuses(survey).any(|(_, status)| status.leader != 0);
     let mut found = mismatches(survey);
-    // A member that its peers refuse also looks cut off, which would be the wrong diagnosis.
-    let others = survey.endpoints.iter().filter(|told| !is_refused(told));
-    found.extend(others.filter_map(|told| reachability(told, has_leader)));
+    // A member that its peers reject also looks disconnected, which would be the wrong diagnosis.
+    let others = survey.endpoints.iter().filter(|report| !is_refused(report));
+    found.extend(others.filter_map(|report| reachability(report, has_leader)));
     found.extend(membership(survey, has_leader));
     found.extend(alarms(survey));
     found.extend(resources(survey));
     found
 }
 
-fn statuses(survey: &Survey) -> impl Iterator<Item = (&Told, &StatusResponse)> {
-    survey.endpoints.iter().filter_map(|told| Some((told, told.status.as_ref().ok()?)))
+fn statuses(survey: &Survey) -> impl Iterator<Item = (&EndpointReport, &StatusResponse)> {
+    survey.endpoints.iter().filter_map(|report| Some((report, report.status.as_ref().ok()?)))
 }
 
-/// The peers whose initial state differs from this member's.
-fn mismatched_peers(told: &Told) -> impl Iterator<Item = u64> {
-    told.metrics.lines().filter_map(|line| {
+/// Returns the IDs of the peers whose initial state differs from this member's.
+fn mismatched_peers(report: &EndpointReport) -> impl Iterator<Item = u64> {
+    report.metrics.lines().filter_map(|line| {
         u64::from_str_radix(line.strip_prefix(MISMATCH)?.strip_suffix("\"} 1")?, 16).ok()
     })
 }
 
-/// Whether the member has no leader, and peers with another initial state.
-fn is_refused(told: &Told) -> bool {
-    told.sum("etcd_server_has_leader") == 0.0 && mismatched_peers(told).next().is_some()
+/// Returns whether the member's peers reject it: it has no leader, and some peer has a different
+/// initial state.
+fn is_refused(report: &EndpointReport) -> bool {
+    report.sum("etcd_server_has_leader") == 0.0 && mismatched_peers(report).next().is_some()
 }
 
-/// The member's own description of its full disk, with the remedy.
-fn full_disk(told: &Told) -> Option<&str> {
-    told.status.as_ref().ok()?.errors.iter().find_map(|error| error.strip_prefix(DISK_FULL))
+/// Returns the member's own description of its full disk, including the remedy.
+fn full_disk(report: &EndpointReport) -> Option<&str> {
+    report.status.as_ref().ok()?.errors.iter().find_map(|error| error.strip_prefix(DISK_FULL))
 }
 
 fn mismatches(survey: &Survey) -> Vec<Finding> {
@@ -78,22 +81,23 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
         Some(member) => format!("{id:x} ({})", member.name.escape_debug()),
         None => format!("{id:x}"),
     };
-    let (refused, led): (Vec<&Told>, Vec<&Told>) =
-        survey.endpoints.iter().partition(|told| is_refused(told));
+    let (refused, led): (Vec<&EndpointReport>, Vec<&EndpointReport>) =
+        survey.endpoints.iter().partition(|report| is_refused(report));
     let mut problems = Vec::new();
-    for told in &refused {
-        let peers: Vec<String> = mismatched_peers(told).map(name).collect();
+    for report in &refused {
+        let peers: Vec<String> = mismatched_peers(report).map(name).collect();
         let noun = if peers.len() == 1 { "member" } else { "members" };
         problems.push(format!(
             "{} started from different data than {noun} {}",
-            told.endpoint,
+            report.endpoint,
             peers.join(", ")
         ));
     }
-    // A refused member has not published its client URLs, so often only its peers know of it.
+    // A rejected member has not published its client URLs, so often only its peers' metrics reveal
+    // it.
     for id in led.into_iter().flat_map(mismatched_peers).collect::<BTreeSet<u64>>() {
         let own_series = format!("\netcd_server_id{{server_id=\"{id:x}\"}}");
-        if !refused.iter().any(|told| told.metrics.contains(&own_series)) {
+        if !refused.iter().any(|report| report.metrics.contains(&own_series)) {
             problems.push(format!(
                 "member {} started from different data than the rest of the cluster",
                 name(id)
@@ -110,9 +114,9 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
     problems.into_iter().map(finding).collect()
 }
 
-/// Why an endpoint does not serve requests, if it does not.
-fn reachability(told: &Told, has_leader: bool) -> Option<Finding> {
-    let endpoint = &told.endpoint;
+/// Returns the reason why an endpoint does not serve requests, or `None` if it does serve them.
+fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
+    let endpoint = &report.endpoint;
     let cut_off = || {
         Finding::new(
             "disconnected",
@@ -121,16 +125,16 @@ fn reachability(told: &Told, has_leader: bool) -> Option<Finding> {
              member's log names the unreachable peers",
         )
     };
-    let why = match &told.status {
+    let why = match &report.status {
         Ok(status) => {
             // Reads also time out on a member that has stopped replicating for lack of space.
             let cannot_read =
-                !status.is_learner && told.read.is_none() && full_disk(told).is_none();
+                !status.is_learner && report.read.is_none() && full_disk(report).is_none();
             return (has_leader && (status.leader == 0 || cannot_read)).then(cut_off);
         }
         Err(why) => why,
     };
-    let is_catching_up = told.metrics.contains("\nquorate_server_is_current 0");
+    let is_catching_up = report.metrics.contains("\nquorate_server_is_current 0");
     let auth_errors =
         ["user name is empty", "authentication failed", "permission denied", "auth token"];
     Some(if auth_errors.iter().any(|text| why.contains(text)) {
@@ -139,8 +143,8 @@ fn reachability(told: &Told, has_leader: bool) -> Option<Finding> {
             format!("{endpoint} denied access: {why}"),
             "authentication is enabled: pass valid credentials with --user",
         )
-    } else if is_catching_up && has_leader && told.sum("etcd_server_has_leader") == 0.0 {
-        // The others have a quorum, so what it lacks is the connection to them.
+    } else if is_catching_up && has_leader && report.sum("etcd_server_has_leader") == 0.0 {
+        // The other members have a quorum, so this member must be disconnected from them.
         cut_off()
     } else if is_catching_up {
         Finding::new(
@@ -153,14 +157,14 @@ fn reachability(told: &Told, has_leader: bool) -> Option<Finding> {
              /readyz page shows what it is waiting for. If a majority is lost permanently, see \
              docs/recovery/majority.md",
         )
-    } else if why.starts_with(SIGNING_IN) {
+    } else if why.starts_with(AUTH_ERROR_PREFIX) {
         Finding::new(
             "cannot-authenticate",
             format!("{endpoint} is running, but cannot authenticate users without a quorum"),
             "start the other members. If a majority is lost permanently, see \
              docs/recovery/majority.md",
         )
-    } else if !told.metrics.is_empty() {
+    } else if !report.metrics.is_empty() {
         Finding::new(
             "not-serving",
             format!("{endpoint} is running, but does not serve requests: {why}"),
@@ -247,7 +251,8 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
     found
 }
 
-/// NOSPACE is raised for a full disk as well as for a quota, and the remedies differ.
+/// Reports active alarms. NOSPACE is raised both for a full disk and for a reached quota, and the
+/// remedies differ.
 fn alarms(survey: &Survey) -> Vec<Finding> {
     const QUOTA: &str = "delete keys or raise --quota-backend-bytes. Then run the `quorate ctl` \
                          commands `compaction REVISION`, `defrag` and `alarm disarm`. To find the \
@@ -255,13 +260,13 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
     const DISK: &str = "free up space on the full disk; the alarm then clears by itself. See \
                         docs/disk-full.md";
     let mut found = Vec::new();
-    let alarms: BTreeSet<(u64, &str)> = survey.endpoints.iter().flat_map(Told::alarms).collect();
+    let alarms: BTreeSet<(u64, &str)> = survey.endpoints.iter().flat_map(EndpointReport::alarms).collect();
     for (id, alarm) in alarms {
         let nospace = |cause: &str| {
             format!("member {id:x} raised the NOSPACE alarm{cause}: writes are rejected")
         };
-        let member = statuses(survey).find(|(told, _)| told.id() == id);
-        found.push(match member.map(|(told, _)| full_disk(told).is_some()) {
+        let member = statuses(survey).find(|(report, _)| report.id() == id);
+        found.push(match member.map(|(report, _)| full_disk(report).is_some()) {
             _ if alarm != "NOSPACE" => Finding::new(
                 "alarm-corrupt",
                 format!(
@@ -299,8 +304,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
         (count != "0").then(|| name.to_string())
     };
     let alarmed: BTreeSet<String> =
-        survey.endpoints.iter().flat_map(|told| told.metrics.lines().filter_map(alarmed)).collect();
-    let for_nospace = match survey.endpoints.iter().any(|told| full_disk(told).is_some()) {
+        survey.endpoints.iter().flat_map(|report| report.metrics.lines().filter_map(alarmed)).collect();
+    let for_nospace = match survey.endpoints.iter().any(|report| full_disk(report).is_some()) {
         true => "start by freeing up disk space, because a member's disk is full",
         false => {
             "delete keys and compact the history, or run `keyspace quota` to raise the \
@@ -323,9 +328,9 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
 fn resources(survey: &Survey) -> Vec<Finding> {
     let mut found = Vec::new();
     let newest = statuses(survey).map(|(_, status)| status.raft_index).max().unwrap_or(0);
-    for (told, status) in statuses(survey) {
-        let endpoint = &told.endpoint;
-        if let Some(remedy) = full_disk(told) {
+    for (report, status) in statuses(survey) {
+        let endpoint = &report.endpoint;
+        if let Some(remedy) = full_disk(report) {
             found.push(Finding::new("disk-full", format!("{endpoint} has a full disk"), remedy));
         }
         let [used, quota] = [status.db_size_in_use, status.db_size_quota].map(i64::unsigned_abs);
@@ -342,7 +347,7 @@ fn resources(survey: &Survey) -> Vec<Finding> {
             ));
         }
         let behind = newest.saturating_sub(status.raft_applied_index);
-        if behind > LAG_MAX && full_disk(told).is_none() && !is_refused(told) {
+        if behind > LAG_MAX && full_disk(report).is_none() && !is_refused(report) {
             found.push(Finding::new(
                 "lagging",
                 format!("{endpoint} is {behind} Raft entries behind"),
@@ -350,8 +355,8 @@ fn resources(survey: &Survey) -> Vec<Finding> {
                  other members",
             ));
         }
-        if let Some(p99) = told.p99("etcd_disk_wal_fsync_duration_seconds", None)
-            && p99 > SYNC_MAX
+        if let Some(p99) = report.p99("etcd_disk_wal_fsync_duration_seconds", None)
+            && p99 > FSYNC_P99_MAX
         {
             found.push(Finding::new(
                 "slow-fsync",
@@ -369,17 +374,17 @@ mod tests {
     use quorate::api::proto::etcdserverpb as pb;
     use std::time::Instant;
 
-    /// A healthy member of cluster 7, whose leader is member 1.
-    fn member(member_id: u64, change: impl FnOnce(&mut StatusResponse)) -> Told {
+    /// Returns the report of a healthy member of cluster 7, whose leader is member 1.
+    fn member(member_id: u64, change: impl FnOnce(&mut StatusResponse)) -> EndpointReport {
         let header = Some(pb::ResponseHeader { cluster_id: 7, member_id, ..Default::default() });
         let mut status = StatusResponse { header, leader: 1, ..Default::default() };
         change(&mut status);
         let (endpoint, metrics) = (format!("m{member_id}:1"), "etcd_server_has_leader 1\n".into());
-        Told { endpoint, status: Ok(status), read: Some(Default::default()), metrics }
+        EndpointReport { endpoint, status: Ok(status), read: Some(Default::default()), metrics }
     }
 
-    fn failing(id: u64, error: &str, metrics: &str) -> Told {
-        Told {
+    fn failing(id: u64, error: &str, metrics: &str) -> EndpointReport {
+        EndpointReport {
             endpoint: format!("m{id}:1"),
             status: Err(error.into()),
             read: None,
@@ -387,7 +392,7 @@ mod tests {
         }
     }
 
-    fn survey(endpoints: Vec<Told>) -> Survey {
+    fn survey(endpoints: Vec<EndpointReport>) -> Survey {
         let member = |id| pb::Member { id, name: format!("m{id}"), ..Default::default() };
         Survey {
             at: Instant::now(),
@@ -397,7 +402,7 @@ mod tests {
         }
     }
 
-    fn beside_a_healthy_member(other: Told) -> Vec<Finding> {
+    fn beside_a_healthy_member(other: EndpointReport) -> Vec<Finding> {
         findings(&survey(vec![member(1, |_| {}), other]))
     }
 
@@ -409,11 +414,11 @@ mod tests {
     fn each_fault_of_a_member_is_one_finding() {
         assert_eq!(beside_a_healthy_member(member(2, |_| {})), []);
         let other_cluster = Some(pb::ResponseHeader { cluster_id: 8, ..Default::default() });
-        for (told, kind) in [
-            (Told { read: None, ..member(2, |_| {}) }, "disconnected"),
+        for (report, kind) in [
+            (EndpointReport { read: None, ..member(2, |_| {}) }, "disconnected"),
             (failing(2, "etcdserver: user name is empty", ""), "access-denied"),
             (
-                failing(2, &format!("{SIGNING_IN}context deadline exceeded"), ""),
+                failing(2, &format!("{AUTH_ERROR_PREFIX}context deadline exceeded"), ""),
                 "cannot-authenticate",
             ),
             (failing(2, "connection refused", ""), "unreachable"),
@@ -421,7 +426,7 @@ mod tests {
             (member(2, |it| (it.db_size_in_use, it.db_size_quota) = (9, 10)), "near-quota"),
             (member(2, |it| it.errors.push(format!("{DISK_FULL}free some space"))), "disk-full"),
         ] {
-            assert_eq!(kinds(&beside_a_healthy_member(told)), [kind]);
+            assert_eq!(kinds(&beside_a_healthy_member(report)), [kind]);
         }
     }
 
@@ -438,7 +443,7 @@ mod tests {
     fn a_full_disk_gets_no_quota_advice() {
         let alarm = "memberID:2 alarm:NOSPACE ".to_string();
         let keyspace_alarm = "quorate_keyspace_alarms{keyspace=\"shop\"} 1\n".to_string();
-        let with = |errors: Vec<String>| Told {
+        let with = |errors: Vec<String>| EndpointReport {
             metrics: keyspace_alarm.clone(),
             ..member(2, |it| it.errors = errors)
         };
@@ -446,12 +451,12 @@ mod tests {
         assert_eq!(kinds(&at_quota), ["alarm-nospace", "keyspace-alarm"]);
         assert!(at_quota.iter().all(|it| it.remedy.contains("quota")), "{at_quota:?}");
 
-        // It has stopped replicating, so it lags and cannot read.
         let mut in_keyspace = survey(vec![member(1, |_| {}), with(vec![alarm.clone()])]);
         in_keyspace.keyspace = Some("shop".into());
         assert!(alarms(&in_keyspace)[0].remedy.contains("keyspace quota shop SIZE"));
 
-        let full = Told { read: None, ..with(vec![alarm, format!("{DISK_FULL}free some space")]) };
+        // A member with a full disk has stopped replicating, so it lags and cannot read.
+        let full = EndpointReport { read: None, ..with(vec![alarm, format!("{DISK_FULL}free some space")]) };
         let found = findings(&survey(vec![
             member(1, |it| (it.raft_index, it.raft_applied_index) = (9_000, 9_000)),
             full,
@@ -463,9 +468,9 @@ mod tests {
     #[test]
     fn an_initial_state_mismatch_is_reported_once_from_either_side() {
         let majority = || {
-            let mut told = member(1, |_| {});
-            told.metrics += &format!("{MISMATCH}3\"}} 1\n");
-            told
+            let mut report = member(1, |_| {});
+            report.metrics += &format!("{MISMATCH}3\"}} 1\n");
+            report
         };
         let metrics = format!(
             "\nquorate_server_is_current 0\netcd_server_id{{server_id=\"3\"}} \

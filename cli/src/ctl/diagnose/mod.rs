@@ -3,9 +3,9 @@
 mod findings;
 
 use super::keyspaces::health::Unhealthy;
-use super::page::{Answer as _, Format};
-use super::survey::{Survey, Told};
-use super::{Ctl, Done, Failure, upgrade};
+use super::page::{Printable as _, Format};
+use super::survey::{Survey, EndpointReport};
+use super::{Ctl, CommandResult, Failure, upgrade};
 use clap::Args;
 use findings::{Finding, findings};
 use flate2::Compression;
@@ -20,7 +20,8 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Long enough for an election to finish at the default timeouts.
+/// Time to wait before rechecking a keyspace without a leader. An election finishes within it at
+/// the default timeouts.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
@@ -31,7 +32,7 @@ pub struct Diagnose {
 }
 
 impl Diagnose {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let survey = ctl.survey().await;
         let mut found = findings(&survey);
         let mut keyspaces = unhealthy_keyspaces(ctl, &survey).await;
@@ -56,11 +57,11 @@ impl Diagnose {
         }));
         let unchecked =
             survey.endpoints.iter().filter(|it| it.status.is_ok() && it.metrics.is_empty());
-        notes.extend(unchecked.map(|told| {
+        notes.extend(unchecked.map(|report| {
             format!(
                 "{} does not serve /metrics, so its disk latency and keyspace alarms were not \
                  checked.",
-                told.endpoint
+                report.endpoint
             )
         }));
         let members = survey.endpoints.len();
@@ -106,19 +107,20 @@ fn write_report(file: &Path, text: &str, survey: &Survey) -> std::io::Result<()>
     for member in &survey.members {
         writeln!(out, "{}", member.json())?;
     }
-    for told in &survey.endpoints {
-        let status = told.status.as_ref().map_or_else(Clone::clone, |status| status.json());
-        write!(out, "\n== {}\n{status}\n{}", told.endpoint, told.metrics)?;
+    for report in &survey.endpoints {
+        let status = report.status.as_ref().map_or_else(Clone::clone, |status| status.json());
+        write!(out, "\n== {}\n{status}\n{}", report.endpoint, report.metrics)?;
     }
     out.finish()?.sync_data()
 }
 
-/// From a member that has the Upgrade service: etcd and release 0.1 do not.
+/// Fetches the upgrade status from any member that has the Upgrade service, which etcd and Quorate
+/// 0.1 lack.
 async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusResponse> {
-    let mut serving: Vec<&Told> = survey.endpoints.iter().filter(|it| it.status.is_ok()).collect();
-    serving.sort_by_key(|told| told.read.is_none());
-    for told in serving {
-        if let Ok(channel) = ctl.connection.channel_now(&told.endpoint).await
+    let mut serving: Vec<&EndpointReport> = survey.endpoints.iter().filter(|it| it.status.is_ok()).collect();
+    serving.sort_by_key(|report| report.read.is_none());
+    for report in serving {
+        if let Ok(channel) = ctl.connection.channel_without_retry(&report.endpoint).await
             && let Ok(status) = UpgradeClient::new(channel).status(UpgradeStatusRequest {}).await
         {
             return Some(status.into_inner());
@@ -127,30 +129,32 @@ async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusRespo
     None
 }
 
-/// Asks the best-connected member: one that is cut off would report every keyspace as lost.
+/// Fetches the unhealthy keyspaces from the best-connected member, because a partitioned member
+/// would report every keyspace as lost.
 async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
-    let rank = |told: &&Told| {
-        // An older release answers neither the RPC nor with these metrics.
-        let reports_health = told.metrics.contains("\nquorate_keyspaces{");
-        let has_leader = told.read.is_some() || told.sum("etcd_server_has_leader") > 0.0;
-        let peers = told.sum("etcd_network_active_peers") as u64;
-        (has_leader, reports_health, peers, told.status.is_ok())
+    let rank = |report: &&EndpointReport| {
+        // An older release has neither the Status RPC nor these metrics.
+        let reports_health = report.metrics.contains("\nquorate_keyspaces{");
+        let has_leader = report.read.is_some() || report.sum("etcd_server_has_leader") > 0.0;
+        let peers = report.sum("etcd_network_active_peers") as u64;
+        (has_leader, reports_health, peers, report.status.is_ok())
     };
     let Some(observer) = survey.endpoints.iter().max_by_key(rank) else {
         return Unhealthy::default();
     };
     if observer.status.is_ok()
-        && let Ok(channel) = ctl.connection.channel_now(&observer.endpoint).await
+        && let Ok(channel) = ctl.connection.channel_without_retry(&observer.endpoint).await
     {
         let request = KeyspaceStatusRequest { name: String::new(), serializable: true };
         if let Ok(status) = KeyspacesClient::new(channel).status(request).await {
             return Unhealthy::from_status(status.get_ref());
         }
     }
-    // The RPC needs the root role, and a member that has caught up.
+    // Fall back to the metrics, because the RPC needs the root role and a member that has caught
+    // up.
     if observer.metrics.is_empty() {
         return Unhealthy::default();
     }
-    let page = ctl.connection.page(&observer.endpoint, "/metrics").await;
+    let page = ctl.connection.http_get(&observer.endpoint, "/metrics").await;
     Unhealthy::from_metrics(page.as_ref().unwrap_or(&observer.metrics))
 }

@@ -1,10 +1,11 @@
-//! `keyspace restore` and `keyspace clone`: a new keyspace of what a snapshot holds, whole or not at all.
+//! The `keyspace restore` and `keyspace clone` commands, which create a keyspace from a backup. The
+//! new keyspace is either loaded completely or removed.
 
 mod settings;
 
-use super::super::connect::RETRY;
-use super::super::{Ctl, Done, Failure, INTERRUPTED, interrupted, snapshot};
-use super::{bytes, one};
+use super::super::connect::RETRY_DELAY;
+use super::super::{Ctl, CommandResult, Failure, INTERRUPTED, interrupted, snapshot};
+use super::{bytes, print_keyspace};
 use crate::progress::Progress;
 use crate::utl::follow::{StateFlags, describe};
 use crate::utl::place::{Purpose, is_location};
@@ -29,11 +30,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// For how long one piece is sent again while members come and go.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long one chunk is retried while members are unavailable.
+const CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
-pub struct New {
+pub struct NewKeyspace {
     /// Name of the new keyspace
     name: String,
     /// Copy the keys as of this revision (default: the latest). Users and leases are always copied in their latest state
@@ -68,7 +69,7 @@ pub struct Origin {
 }
 
 /// Yields the chunks of a keyspace, and then `None`.
-type Pieces<'a> = &'a mut dyn FnMut() -> Result<Option<Piece>, RestoreError>;
+type ChunkSource<'a> = &'a mut dyn FnMut() -> Result<Option<Piece>, RestoreError>;
 
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Failure {
@@ -84,8 +85,8 @@ fn open_own(file: &Path) -> Result<Snapshot, Failure> {
     }
 }
 
-impl New {
-    pub(super) async fn clone_of(&self, ctl: &Ctl, source: &str) -> Done {
+impl NewKeyspace {
+    pub(super) async fn clone_of(&self, ctl: &Ctl, source: &str) -> CommandResult {
         let file = temporary("clone");
         let done = async {
             snapshot::fetch(ctl.connection.any_stream().await?, Some(source), &file).await?;
@@ -106,7 +107,7 @@ impl New {
         done
     }
 
-    pub(super) async fn restore(&self, ctl: &Ctl, origin: &Origin) -> Done {
+    pub(super) async fn restore(&self, ctl: &Ctl, origin: &Origin) -> CommandResult {
         if is_location(&origin.file) {
             return self.restore_continuous(ctl, origin).await;
         }
@@ -114,7 +115,7 @@ impl New {
         self.restore_file(ctl, &origin.file, origin.from.as_deref(), &origin.wal).await
     }
 
-    async fn restore_continuous(&self, ctl: &Ctl, origin: &Origin) -> Done {
+    async fn restore_continuous(&self, ctl: &Ctl, origin: &Origin) -> CommandResult {
         let mut selection = origin.state.selection(origin.allow_incomplete);
         selection.keyspace = Some(origin.from.clone().unwrap_or_else(|| self.name.clone()));
         match (self.rev, selection.target) {
@@ -135,21 +136,21 @@ impl New {
         })?;
         let (report, (info, replicas)) = (&prepared.report, prepared.settings());
         let settings = Settings::of(info, replicas);
-        let recipe = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
+        let load_inputs = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
         let mut replay = prepared.replay()?;
-        self.create(ctl, &recipe, &mut || replay.next_piece(self.bump_revision), settings).await?;
+        self.create(ctl, &load_inputs, &mut || replay.next_piece(self.bump_revision), settings).await?;
         eprint!("{}", describe(report));
         Ok(())
     }
 
-    /// Of the keyspace that the file calls `from`, or else of its default keyspace.
+    /// Restores the file's keyspace named `from`, or its default keyspace if `from` is `None`.
     async fn restore_file(
         &self,
         ctl: &Ctl,
         file: &Path,
         from: Option<&str>,
         wal: &WalFlags,
-    ) -> Done {
+    ) -> CommandResult {
         let source = wal.open(file)?;
         source.check_sum()?;
         let name = &self.name;
@@ -195,7 +196,7 @@ impl New {
                     .write_file(&OsDisk, &export)
                     .map_err(|error| error.to_string().into());
                 let snapshot = written.and_then(|_| open_own(&export));
-                // It stays readable while it is open.
+                // The open file stays readable after it is unlinked.
                 let _ = OsDisk.unlink(&export);
                 self.create_from(ctl, &snapshot?, GroupId::ROOT, settings).await
             }
@@ -209,24 +210,26 @@ impl New {
         snapshot: &Snapshot,
         group: GroupId,
         settings: Settings,
-    ) -> Done {
+    ) -> CommandResult {
         let mut pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
-        // All that the pieces depend on: the same command goes on with what a killed one has left.
-        let recipe =
+        // List every input that determines the chunks, so that rerunning a killed command resumes
+        // its load.
+        let load_inputs =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
-        self.create(ctl, &format!("{recipe:?}"), &mut || pieces.next_piece(), settings).await
+        self.create(ctl, &format!("{load_inputs:?}"), &mut || pieces.next_piece(), settings).await
     }
 
-    /// `recipe` names everything that the pieces depend on.
+    /// Creates the keyspace and loads `chunks` into it. `load_inputs` describes every input that
+    /// determines the chunks, and its hash is the load ID.
     async fn create(
         &self,
         ctl: &Ctl,
-        recipe: &str,
-        pieces: Pieces<'_>,
+        load_inputs: &str,
+        chunks: ChunkSource<'_>,
         mut settings: Settings,
-    ) -> Done {
+    ) -> CommandResult {
         let interrupted = interrupted()?;
-        let recipe = digest(&SHA256, recipe.as_bytes());
+        let load_inputs = digest(&SHA256, load_inputs.as_bytes());
         let copies = match self.copies {
             Some(copies) => copies,
             None => settings.possible_replicas(ctl, &self.name).await?,
@@ -236,30 +239,31 @@ impl New {
             name: self.name.clone(),
             quota_bytes: self.quota.unwrap_or(0),
             to_load: true,
-            load_id: u64::from_be_bytes(*recipe.as_ref().first_chunk().expect("32 bytes")),
+            load_id: u64::from_be_bytes(*load_inputs.as_ref().first_chunk().expect("32 bytes")),
             copies,
         };
-        let made = KeyspacesClient::new(ctl.member().await?).create(create).await?.into_inner();
-        if made.phase() != pb::KeyspacePhase::Loading {
-            // It may have been written since: whoever wants it as the file has it must not think that it is.
+        let created = KeyspacesClient::new(ctl.member().await?).create(create).await?.into_inner();
+        if created.phase() != pb::KeyspacePhase::Loading {
+            // The keyspace may have been modified since the earlier restore, so reporting success
+            // would wrongly suggest that it matches the backup.
             return Err(format!(
                 "keyspace {} was already restored from this source earlier, so this command \
                  changed nothing",
-                made.name
+                created.name
             )
             .into());
         }
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
-            loaded = load(ctl, made.clone(), pieces, &settings) => loaded,
+            loaded = load(ctl, created.clone(), chunks, &settings) => loaded,
         };
         match loaded {
-            Ok(keyspace) => one(ctl, &keyspace),
+            Ok(keyspace) => print_keyspace(ctl, &keyspace),
             Err(mut failure) => {
-                if give_up(ctl, &made).await.is_err() {
+                if delete_partial(ctl, &created).await.is_err() {
                     failure.text += &format!(
                         "; a partial keyspace may remain: run `keyspace list {}` to check",
-                        made.name
+                        created.name
                     );
                 }
                 Err(failure)
@@ -271,32 +275,33 @@ impl New {
 async fn load(
     ctl: &Ctl,
     mut keyspace: pb::Keyspace,
-    pieces: Pieces<'_>,
+    chunks: ChunkSource<'_>,
     settings: &Settings,
 ) -> Result<pb::Keyspace, Failure> {
     let mut client = KeyspacesClient::new(ctl.member().await?);
     let mut progress = Progress::of_bytes("restore", 0);
-    while let Some(piece) = pieces()? {
+    while let Some(piece) = chunks()? {
         let mut bytes = BytesMut::new();
         encode_piece(&piece, &mut bytes);
         let pb::Keyspace { name, cluster_id, .. } = keyspace;
         let request = pb::KeyspaceLoadRequest { name, cluster_id, piece: bytes.freeze() };
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + CHUNK_RETRY_TIMEOUT;
         keyspace = loop {
             let attempt = async {
-                // Before the last piece, with which clients are let in, and no earlier: the source may
-                // have been at its quota, and its rate limits would slow the load down.
+                // Apply the settings just before the last chunk, which opens the keyspace to
+                // clients, and no earlier: the source may have been at its quota, and its rate
+                // limits would slow down the load.
                 if piece.end.is_some() {
                     settings.apply(ctl, &request.name).await?;
                 }
                 client.load(request.clone()).await
             };
             match attempt.await {
-                Ok(told) => break told.into_inner(),
+                Ok(response) => break response.into_inner(),
                 Err(status) if is_final(&status) || Instant::now() > until => {
                     return Err(status.into());
                 }
-                Err(_) => tokio::time::sleep(RETRY).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
             client = ctl.member().await.map_or(client, KeyspacesClient::new);
         };
@@ -313,9 +318,9 @@ fn is_final(status: &tonic::Status) -> bool {
     }
 }
 
-/// Removes what was begun, unless it is whole by now.
-async fn give_up(ctl: &Ctl, made: &pb::Keyspace) -> Done {
-    let (name, cluster_id) = (made.name.clone(), made.cluster_id);
+/// Deletes the partially loaded keyspace, unless its load has completed in the meantime.
+async fn delete_partial(ctl: &Ctl, created: &pb::Keyspace) -> CommandResult {
+    let (name, cluster_id) = (created.name.clone(), created.cluster_id);
     let delete = pb::KeyspaceDeleteRequest { name, cluster_id, now: true, only_loading: true };
     KeyspacesClient::new(ctl.member().await?).delete(delete).await?;
     Ok(())

@@ -1,6 +1,7 @@
-//! Keyspace health for `keyspace list` and `diagnose`: fetching it during an outage, and putting it into words.
+//! Fetches keyspace health, even during an outage, and describes it for `keyspace list` and
+//! `diagnose`.
 
-use super::super::connect::Asker;
+use super::super::connect::ClientChannel;
 use super::super::{Ctl, Failure};
 use quorate::api::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, label};
 use quorate::api::proto::quorate as pb;
@@ -9,12 +10,12 @@ use quorate::api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as Stat
 use std::collections::BTreeMap;
 use tonic::{Code, Status};
 
-/// Keyspaces named in one finding; the rest are counted.
+/// Maximum number of keyspaces that one finding lists by name. The rest are only counted.
 const NAMED_MAX: usize = 20;
 
-/// `Keyspaces.Status`, or the nearest equivalent from a member of an older release.
+/// Calls `Keyspaces.Status`, or builds the closest equivalent if the member runs an older release.
 pub async fn status(
-    client: &mut KeyspacesClient<Asker>,
+    client: &mut KeyspacesClient<ClientChannel>,
     name: &str,
 ) -> Result<pb::KeyspaceStatusResponse, Status> {
     let request = pb::KeyspaceStatusRequest { name: name.to_string(), serializable: false };
@@ -33,7 +34,8 @@ pub fn state(keyspace: &pb::Keyspace) -> State {
     keyspace.health.as_ref().map_or(State::Healthy, pb::KeyspaceHealth::state)
 }
 
-/// The PHASE column. Scripts select keyspaces by `serving`, so an under-replicated one, which serves, keeps that value.
+/// Returns the value of the PHASE column. An under-replicated keyspace still shows `serving`,
+/// because scripts select keyspaces by that value.
 pub fn phase(keyspace: &pb::Keyspace) -> String {
     match (keyspace.phase(), state(keyspace)) {
         (Phase::Serving, State::Healthy | State::UnderReplicated) => "serving".to_string(),
@@ -42,7 +44,8 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
     }
 }
 
-/// Reports on standard error what the columns of a list cannot show.
+/// Prints warnings about a stale list and about unhealthy keyspaces, which the list's columns
+/// cannot show.
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
@@ -55,10 +58,10 @@ pub fn warn(status: &pb::KeyspaceStatusResponse) {
     }
 }
 
-/// The unhealthy keyspaces according to the first endpoint that serves `/metrics`.
+/// Returns the unhealthy keyspaces according to the first endpoint that serves `/metrics`.
 pub async fn from_any_metrics(ctl: &Ctl) -> Result<Vec<pb::Keyspace>, Failure> {
-    for endpoint in ctl.connection.all().await? {
-        if let Ok(page) = ctl.connection.page(&endpoint, "/metrics").await {
+    for endpoint in ctl.connection.resolve_endpoints().await? {
+        if let Ok(page) = ctl.connection.http_get(&endpoint, "/metrics").await {
             let keyspace = |(name, state): (&str, State)| pb::Keyspace {
                 name: name.to_string(),
                 health: Some(pb::KeyspaceHealth { state: state as i32, ..Default::default() }),
@@ -83,7 +86,7 @@ fn labelled(page: &str) -> impl Iterator<Item = (&str, State)> {
 #[derive(Default)]
 pub struct Unhealthy(BTreeMap<(State, Cause), Group>);
 
-/// Which replicas are missing. `/metrics` does not say.
+/// Which replicas are missing. This is unknown if the health was read from `/metrics`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     Unknown,
@@ -93,7 +96,8 @@ enum Cause {
 #[derive(Default)]
 struct Group {
     names: Vec<String>,
-    /// More than `names` has if `/metrics` has reached its limit of labels.
+    /// Number of keyspaces in the group. It exceeds the length of `names` if `/metrics` has reached
+    /// its label limit.
     count: usize,
 }
 
@@ -144,7 +148,7 @@ impl Unhealthy {
         self.0.keys().any(|(it, _)| *it == state)
     }
 
-    /// Each problem with its remedy, worst first.
+    /// Returns each problem with its remedy, worst first.
     pub fn findings(&self) -> Vec<(String, String)> {
         let finding = |((state, cause), group): (&(State, Cause), &Group)| {
             let (has, is) = if group.count == 1 { ("has", "is") } else { ("have", "are") };

@@ -1,13 +1,13 @@
-//! `quoratectl keyspace`: etcdctl has nothing like it.
+//! The `keyspace` commands, which have no equivalent in etcdctl.
 
 mod copy;
 pub mod health;
 mod places;
 mod tables;
 
-use super::connect::{Asker, Connection};
-use super::page::{Forms, Page};
-use super::{BAD_CONNECTION, Ctl, Done, Failure, auth, snapshot};
+use super::connect::{ClientChannel, Connection};
+use super::page::{Renderings, Printer};
+use super::{BAD_CONNECTION, Ctl, CommandResult, Failure, auth, snapshot};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -89,7 +89,7 @@ pub enum Keyspace {
     /// users
     Restore {
         #[command(flatten)]
-        new: copy::New,
+        new: copy::NewKeyspace,
         #[command(flatten)]
         origin: copy::Origin,
     },
@@ -99,7 +99,7 @@ pub enum Keyspace {
         /// Keyspace to copy
         source: String,
         #[command(flatten)]
-        new: copy::New,
+        new: copy::NewKeyspace,
     },
     /// Stop serving a keyspace but keep its data. If the keyspace is scheduled for deletion, the deletion is canceled
     Suspend {
@@ -120,10 +120,11 @@ pub enum Keyspace {
         now: bool,
     },
     #[command(flatten)]
-    Places(places::Places),
+    Places(places::PlacementCommand),
 }
 
-/// A size as people write it: `K` is 1000 and `Ki` 1024, a `B` at the end is nothing.
+/// Parses a size such as `500MB` or `2GiB`. `K` means 1000 and `Ki` 1024, and the final `B` is
+/// optional.
 fn bytes(text: &str) -> Result<u64, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -143,28 +144,30 @@ fn bytes(text: &str) -> Result<u64, String> {
     size.ok_or_else(|| "expected a size such as 500MB or 2GiB, or a number of bytes".to_string())
 }
 
-/// One of the two at most is not 0.
+/// A keyspace's history retention, by time or by revision count. At most one field is nonzero.
 #[derive(Clone, Copy)]
 pub struct History {
     ms: u64,
     revisions: u64,
 }
 
-/// So many revisions that there will never be more.
+/// A revision count that is never reached, and so keeps all history.
 const ALL_REVISIONS: u64 = i64::MAX as u64;
 
-/// A bare number would be hours to `--auto-compaction-retention`: whoever took it so here would lose history.
+/// Parses `--history`. A bare number other than 0 is rejected: it means hours in
+/// `--auto-compaction-retention`, and a user who assumed that here could lose history.
 fn history(text: &str) -> Result<History, String> {
     let by_count = |revisions| History { ms: 0, revisions };
     let by_time = |nanos: u64| History { ms: nanos.div_ceil(1_000_000), revisions: 0 };
-    let said = match text.strip_suffix("revisions") {
+    let parsed = match text.strip_suffix("revisions") {
         Some(count) => count.trim().parse().ok().map(by_count),
         None if text == "all" => Some(by_count(ALL_REVISIONS)),
         None => crate::duration::nanos(text).map(by_time),
     };
-    // `0s` reads as "keep nothing", and might keep everything.
-    let said = said.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
-    said.ok_or_else(|| {
+    // Reject `0s` and `0revisions`. They look like "keep nothing", but 0 selects the members'
+    // setting, which may keep everything.
+    let parsed = parsed.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
+    parsed.ok_or_else(|| {
         "expected a duration such as 1h, a count such as 1000revisions, `all` (keep all history), \
          or 0 (use the members' setting)"
             .to_string()
@@ -172,7 +175,7 @@ fn history(text: &str) -> Result<History, String> {
 }
 
 impl Keyspace {
-    pub async fn run(&self, ctl: &Ctl) -> Done {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let mut client = match (ctl.member().await, self) {
             (Err(failure), Keyspace::List { name }) if is_outage(&failure) => {
                 return list_from_metrics(ctl, name.as_deref(), failure).await;
@@ -197,8 +200,8 @@ impl Keyspace {
                     copies: *copies,
                     ..Default::default()
                 };
-                let made = client.create(request).await?.into_inner();
-                if *owner { own(ctl, name).await } else { one(ctl, &made) }
+                let created = client.create(request).await?.into_inner();
+                if *owner { enable_auth_with_root(ctl, name).await } else { print_keyspace(ctl, &created) }
             }
             Keyspace::List { name } => {
                 match health::status(&mut client, name.as_deref().unwrap_or_default()).await {
@@ -234,7 +237,7 @@ impl Keyspace {
                 });
                 let request =
                     pb::KeyspaceChangeRequest { name: name.clone(), limits, ..Default::default() };
-                one(ctl, &client.change(request).await?.into_inner())
+                print_keyspace(ctl, &client.change(request).await?.into_inner())
             }
             Keyspace::Export { name, file } => snapshot::save(ctl, Some(name), file).await,
             Keyspace::Restore { new, origin } => new.restore(ctl, origin).await,
@@ -253,33 +256,35 @@ impl Keyspace {
                 };
                 let reply = client.delete(request).await?.into_inner();
                 if !reply.was_there {
-                    // A person has more likely misspelt it than asked twice.
+                    // A misspelled name is more likely than a repeated delete, so report an error.
                     return Err(tonic::Status::from(ApiError::KeyspaceNotFound).into());
                 }
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
                 let is_gone = *now || left.is_err_and(|status| status.code() == Code::NotFound);
-                // Scripts get the released text.
-                let how = match (is_gone, crate::terminal::is_output()) {
+                // Scripts get the same wording as in earlier releases.
+                let how = match (is_gone, crate::terminal::stdout_is_terminal()) {
                     (true, true) => "deleted permanently",
                     (false, true) => "deleted; `keyspace resume` can undo this within 24 hours",
                     (true, false) => "is gone",
                     (false, false) => "is deleted; `keyspace resume` calls it back within a day",
                 };
-                let line = |page: &mut Page| page.line(format_args!("Keyspace {name} {how}"));
-                ctl.print(&Forms::of(&reply, &line))
+                let line = |out: &mut Printer| out.line(format_args!("Keyspace {name} {how}"));
+                ctl.print(&Renderings::of(&reply, &line))
             }
         }
     }
 }
 
-/// Whether a member accepted the connection, but could not authenticate the user for lack of a quorum.
+/// Returns whether a member accepted the connection, but could not authenticate the user for lack
+/// of a quorum.
 fn is_outage(failure: &Failure) -> bool {
     failure.code == BAD_CONNECTION && !failure.text.contains("authentication failed")
 }
 
-/// Without a quorum nobody can authenticate by password, and a member that has crashed serves no RPC. Its `/metrics`
-/// still names the unhealthy keyspaces. The list is partial, so the command fails all the same.
-async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> Done {
+/// Lists the unhealthy keyspaces from `/metrics`, which stays available when RPCs fail: password
+/// authentication needs a quorum, and a member that restarted after a crash serves no RPCs until it
+/// has caught up. The list is partial, so the command still fails.
+async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> CommandResult {
     let mut keyspaces = health::from_any_metrics(ctl).await?;
     keyspaces.retain(|keyspace| name.is_none_or(|name| name == keyspace.name));
     if !keyspaces.is_empty() {
@@ -293,8 +298,9 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> D
     Err(failure)
 }
 
-/// Gives a new keyspace its first user, and says how one gets in as that.
-async fn own(ctl: &Ctl, name: &str) -> Done {
+/// Creates the root user of a new keyspace, enables authentication, and prints the credentials as
+/// environment variables.
+async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
     let mut random = [0; 16];
     SystemRandom::new()
         .fill(&mut random)
@@ -307,12 +313,12 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
         auth_jwt_token: None,
         ..ctl.connection.clone()
     };
-    let asker = within.any().await?;
+    let client_channel = within.any().await?;
     let members =
-        ClusterClient::new(asker.clone()).member_list(MemberListRequest::default()).await?;
+        ClusterClient::new(client_channel.clone()).member_list(MemberListRequest::default()).await?;
     let urls = members.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls);
     let endpoints: BTreeSet<String> = urls.collect();
-    let mut users = AuthClient::new(asker);
+    let mut users = AuthClient::new(client_channel);
     let root = AuthUserAddRequest {
         name: ROOT.to_string(),
         password: password.clone(),
@@ -322,7 +328,8 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
     auth::enable(&mut users).await?;
     say!("QUORATE_KEYSPACE={name}");
     match endpoints.is_empty() {
-        // Clients that are not ours would end in the default keyspace.
+        // With the cluster's usual endpoints, an etcd client would reach the default keyspace, so
+        // print none.
         true => say!(
             "# This keyspace has no client URLs of its own (see the server flag \
              --keyspace-domain). To connect, set these variables and run quorate ctl with the \
@@ -344,11 +351,11 @@ async fn own(ctl: &Ctl, name: &str) -> Done {
 
 async fn change(
     ctl: &Ctl,
-    mut client: KeyspacesClient<Asker>,
+    mut client: KeyspacesClient<ClientChannel>,
     name: &str,
     quota_bytes: Option<u64>,
     phase: Option<Phase>,
-) -> Done {
+) -> CommandResult {
     let phase = phase.map(|phase| phase as i32);
     let request = pb::KeyspaceChangeRequest {
         name: name.to_string(),
@@ -356,10 +363,10 @@ async fn change(
         phase,
         ..Default::default()
     };
-    one(ctl, &client.change(request).await.map_err(Failure::from)?.into_inner())
+    print_keyspace(ctl, &client.change(request).await.map_err(Failure::from)?.into_inner())
 }
 
-fn one(ctl: &Ctl, keyspace: &pb::Keyspace) -> Done {
+fn print_keyspace(ctl: &Ctl, keyspace: &pb::Keyspace) -> CommandResult {
     tables::keyspaces(ctl, keyspace, std::slice::from_ref(keyspace))
 }
 

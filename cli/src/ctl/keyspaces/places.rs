@@ -1,8 +1,8 @@
-//! `keyspace placement`, `place`, `members`, `zone` and `drain`. Members are called by their names
-//! or ids.
+//! The commands `keyspace placement`, `place`, `members`, `zone` and `drain`. A member can be given
+//! by name or by ID.
 
-use super::super::connect::Asker;
-use super::super::{Ctl, Done, Failure};
+use super::super::connect::ClientChannel;
+use super::super::{Ctl, CommandResult, Failure};
 use super::{health, tables};
 use crate::progress::Progress;
 use clap::Subcommand;
@@ -10,12 +10,12 @@ use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use std::time::{Duration, Instant};
 
-const LOOK: Duration = Duration::from_millis(200);
-/// If nothing has been on its way for so long, nothing will be.
-const PATIENCE: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to keep waiting while no replica is being moved.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Subcommand)]
-pub enum Places {
+pub enum PlacementCommand {
     /// Show the members that host each keyspace, its leader, and any replica move in progress
     #[command(alias = "where")]
     Placement {
@@ -54,46 +54,47 @@ pub enum Places {
 }
 
 struct Cluster {
-    client: KeyspacesClient<Asker>,
-    told: pb::SitesResponse,
+    client: KeyspacesClient<ClientChannel>,
+    member_list: pb::SitesResponse,
 }
 
-impl Places {
-    pub async fn run(&self, ctl: &Ctl, client: KeyspacesClient<Asker>) -> Done {
-        let mut cluster = Cluster { client, told: pb::SitesResponse::default() };
+impl PlacementCommand {
+    pub async fn run(&self, ctl: &Ctl, client: KeyspacesClient<ClientChannel>) -> CommandResult {
+        let mut cluster = Cluster { client, member_list: pb::SitesResponse::default() };
         // `placement` must work without a quorum.
-        if !matches!(self, Places::Placement { .. }) {
-            cluster.mark(0, None, None).await?;
+        if !matches!(self, PlacementCommand::Placement { .. }) {
+            cluster.update_members(0, None, None).await?;
         }
         match self {
-            Places::Placement { name } => {
-                return cluster.print_places(ctl, name.as_deref().unwrap_or("")).await;
+            PlacementCommand::Placement { name } => {
+                return cluster.print_placement(ctl, name.as_deref().unwrap_or("")).await;
             }
-            Places::Place { name, copies, on } => {
+            PlacementCommand::Place { name, copies, on } => {
                 cluster.place(name, *copies, on).await?;
-                return cluster.print_places(ctl, name).await;
+                return cluster.print_placement(ctl, name).await;
             }
-            Places::Members => {}
-            Places::Zone { member, zone } => {
-                cluster.mark(cluster.site(member)?.id, Some(zone.clone()), None).await?;
+            PlacementCommand::Members => {}
+            PlacementCommand::Zone { member, zone } => {
+                cluster.update_members(cluster.site(member)?.id, Some(zone.clone()), None).await?;
             }
-            Places::Drain { member, undo } => {
-                cluster.mark(cluster.site(member)?.id, None, Some(!undo)).await?;
+            PlacementCommand::Drain { member, undo } => {
+                cluster.update_members(cluster.site(member)?.id, None, Some(!undo)).await?;
                 if !undo {
                     cluster.wait_until_empty(member).await?;
                 }
             }
         }
-        tables::members(ctl, &cluster.told)
+        tables::members(ctl, &cluster.member_list)
     }
 }
 
 impl Cluster {
-    /// Asks for the members anew, after changing one of them unless that is 0.
-    async fn mark(&mut self, member: u64, zone: Option<String>, drained: Option<bool>) -> Done {
-        self.told =
+    /// Refreshes the member list, after setting the zone or drain state of `member` unless that ID
+    /// is 0.
+    async fn update_members(&mut self, member: u64, zone: Option<String>, drained: Option<bool>) -> CommandResult {
+        self.member_list =
             self.client.sites(pb::SitesRequest { member, zone, drained }).await?.into_inner();
-        self.told.sites.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        self.member_list.sites.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(())
     }
 
@@ -101,7 +102,7 @@ impl Cluster {
         let is_meant = |site: &&pb::Site| {
             site.name == member || u64::from_str_radix(member, 16) == Ok(site.id)
         };
-        match self.told.sites.iter().filter(is_meant).collect::<Vec<_>>()[..] {
+        match self.member_list.sites.iter().filter(is_meant).collect::<Vec<_>>()[..] {
             [site] => Ok(site),
             [] => Err(format!(
                 "there is no member {member}: run `keyspace members` to list the member names \
@@ -115,7 +116,7 @@ impl Cluster {
         Ok(self.client.list(pb::KeyspaceListRequest { name: name.to_string() }).await?.into_inner())
     }
 
-    async fn place(&mut self, name: &str, copies: Option<u64>, on: &[String]) -> Done {
+    async fn place(&mut self, name: &str, copies: Option<u64>, on: &[String]) -> CommandResult {
         let pins =
             on.iter().map(|member| Ok(self.site(member)?.id)).collect::<Result<_, String>>()?;
         let copies = copies.or(Some(on.len() as u64));
@@ -135,40 +136,40 @@ impl Cluster {
                 .pop()
                 .and_then(|it| it.placement)
                 .unwrap_or_default();
-            let is_there =
+            let is_placed =
                 it.homes.len() as u64 == it.copies && (it.pins.is_empty() || it.pins == it.homes);
-            if is_there && it.moving_to.is_empty() {
+            if is_placed && it.moving_to.is_empty() {
                 return Ok(());
             }
-            self.look_again(&mut moved).await?;
+            self.poll_moves(&mut moved).await?;
         }
     }
 
-    async fn wait_until_empty(&mut self, member: &str) -> Done {
+    async fn wait_until_empty(&mut self, member: &str) -> CommandResult {
         let (mut left, mut moved) = (self.site(member)?.copies, Instant::now());
         let mut progress = Progress::of_steps("drain", left);
         while left > 0 {
-            self.look_again(&mut moved).await?;
+            self.poll_moves(&mut moved).await?;
             let before = std::mem::replace(&mut left, self.site(member)?.copies);
             progress.add(before.saturating_sub(left));
         }
         Ok(())
     }
 
-    async fn look_again(&mut self, moved: &mut Instant) -> Done {
-        tokio::time::sleep(LOOK).await;
-        self.mark(0, None, None).await?;
-        if self.told.moving > 0 {
+    async fn poll_moves(&mut self, moved: &mut Instant) -> CommandResult {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        self.update_members(0, None, None).await?;
+        if self.member_list.moving > 0 {
             *moved = Instant::now();
         }
         let why = "no replica has moved for 15 seconds. Either no member can take the replicas, \
                    or too few of their current hosts are reachable; run `keyspace members` to \
                    check. You do not need to repeat this command: the replicas will move as soon \
                    as they can";
-        if moved.elapsed() > PATIENCE { Err(why.to_string().into()) } else { Ok(()) }
+        if moved.elapsed() > STALL_TIMEOUT { Err(why.to_string().into()) } else { Ok(()) }
     }
 
-    async fn print_places(&mut self, ctl: &Ctl, name: &str) -> Done {
+    async fn print_placement(&mut self, ctl: &Ctl, name: &str) -> CommandResult {
         let status = health::status(&mut self.client, name).await?;
         health::warn(&status);
         let pb::KeyspaceStatusResponse { keyspaces, mut members, .. } = status;

@@ -1,33 +1,34 @@
 //! The output of the keyspace commands.
 //!
-//! Each has two forms. Scripts parse the released one, whose columns and values must not change.
-//! A terminal gets a table with headers, readable sizes, and words in place of `-`.
+//! Each command has two output formats. Scripts parse the format of earlier releases, whose columns
+//! and values must not change. A terminal gets a table with headers, readable sizes, and words in
+//! place of `-`.
 
 use super::{ALL_REVISIONS, health};
-use crate::ctl::page::{Answer, Format, Forms, Page, Table};
-use crate::ctl::{Ctl, Done};
+use crate::ctl::page::{Printable, Format, Renderings, Printer, Table};
+use crate::ctl::{Ctl, CommandResult};
 use crate::print::{human_bytes, human_limit};
 use crate::terminal;
 use quorate::api::proto::quorate as pb;
 
 const UNKNOWN: &str = "unknown";
 
-fn is_for_people(ctl: &Ctl) -> bool {
-    terminal::is_output() && matches!(ctl.format, Format::Simple | Format::Table)
+fn is_human_readable(ctl: &Ctl) -> bool {
+    terminal::stdout_is_terminal() && matches!(ctl.format, Format::Simple | Format::Table)
 }
 
-/// `keyspace list`, and the result of every command that changes a keyspace.
-pub fn keyspaces(ctl: &Ctl, reply: &dyn Answer, keyspaces: &[pb::Keyspace]) -> Done {
-    if !is_for_people(ctl) {
+/// Prints the output of `keyspace list`, and of every command that changes a keyspace.
+pub fn keyspaces(ctl: &Ctl, reply: &dyn Printable, keyspaces: &[pb::Keyspace]) -> CommandResult {
+    if !is_human_readable(ctl) {
         let names = ["NAME", "PHASE", "KEYS", "REVISION", "BYTES", "QUOTA", "CLUSTER ID", "LIMITS"];
-        return print(ctl, reply, &(&names, keyspaces.iter().map(released_row).collect()));
+        return print(ctl, reply, &(&names, keyspaces.iter().map(script_row).collect()));
     }
     let names =
         ["NAME", "STATE", "KEYS", "REVISION", "SIZE", "QUOTA", "REPLICAS", "CLUSTER ID", "LIMITS"];
     print(ctl, reply, &(&names, keyspaces.iter().map(readable_row).collect()))
 }
 
-/// Keys, revision and size, or `missing` for each if no replica has reported them.
+/// Returns the key count, revision and size, or `missing` for each if no replica has reported them.
 fn figures(keyspace: &pb::Keyspace, size: fn(u64) -> String, missing: &str) -> [String; 3] {
     match keyspace.revision {
         0 => [missing; 3].map(String::from),
@@ -35,7 +36,7 @@ fn figures(keyspace: &pb::Keyspace, size: fn(u64) -> String, missing: &str) -> [
     }
 }
 
-fn released_row(keyspace: &pb::Keyspace) -> Vec<String> {
+fn script_row(keyspace: &pb::Keyspace) -> Vec<String> {
     let number = |bytes: u64| bytes.to_string();
     let mut row = vec![keyspace.name.clone(), health::phase(keyspace)];
     row.extend(figures(keyspace, number, "-"));
@@ -51,7 +52,7 @@ fn readable_row(keyspace: &pb::Keyspace) -> Vec<String> {
     let mut row = vec![keyspace.name.clone(), health::phase(keyspace)];
     row.extend(figures(keyspace, human_bytes, UNKNOWN));
     row.extend(match keyspace.cluster_id {
-        // Only the name and the state were read, from /metrics.
+        // The row came from /metrics, which has only the name and the state.
         0 => [UNKNOWN; 4].map(String::from),
         id => [
             nonzero(keyspace.quota_bytes, human_limit, "none"),
@@ -68,7 +69,7 @@ fn replicas(keyspace: &pb::Keyspace) -> String {
     nonzero(count, |count| count.to_string(), "all")
 }
 
-/// The limits that are set, by the names of their flags.
+/// Formats the limits that are set as `flag=value` pairs.
 fn limits(keyspace: &pb::Keyspace, size: fn(u64) -> String) -> String {
     let of = keyspace.limits.unwrap_or_default();
     let count = |limit: Option<u64>| limit.map(|count| count.to_string());
@@ -89,9 +90,9 @@ fn limits(keyspace: &pb::Keyspace, size: fn(u64) -> String) -> String {
     set.collect::<Vec<_>>().join(" ")
 }
 
-/// `keyspace placement` and `keyspace place`.
-pub fn placement(ctl: &Ctl, reply: &pb::KeyspaceListResponse, members: &[pb::Site]) -> Done {
-    let (columns, [no_hosts, no_leader, no_move]) = match is_for_people(ctl) {
+/// Prints the output of `keyspace placement` and `keyspace place`.
+pub fn placement(ctl: &Ctl, reply: &pb::KeyspaceListResponse, members: &[pb::Site]) -> CommandResult {
+    let (columns, [no_hosts, no_leader, no_move]) = match is_human_readable(ctl) {
         true => {
             (["NAME", "REPLICAS", "MEMBERS", "LEADER", "MOVING TO", "REASON"], ["all", UNKNOWN, ""])
         }
@@ -115,9 +116,9 @@ pub fn placement(ctl: &Ctl, reply: &pb::KeyspaceListResponse, members: &[pb::Sit
     print(ctl, reply, &(&columns, reply.keyspaces.iter().map(row).collect()))
 }
 
-/// `keyspace members`, `zone` and `drain`.
-pub fn members(ctl: &Ctl, reply: &pb::SitesResponse) -> Done {
-    let [replicas, unreachable, no_zone, available] = match is_for_people(ctl) {
+/// Prints the output of `keyspace members`, `zone` and `drain`.
+pub fn members(ctl: &Ctl, reply: &pb::SitesResponse) -> CommandResult {
+    let [replicas, unreachable, no_zone, available] = match is_human_readable(ctl) {
         true => ["REPLICAS", "unreachable", "none", "available"],
         false => ["COPIES", "away", "-", "-"],
     };
@@ -146,15 +147,15 @@ fn nonzero(number: u64, text: fn(u64) -> String, if_zero: &str) -> String {
     if number == 0 { if_zero.to_string() } else { text(number) }
 }
 
-fn print(ctl: &Ctl, reply: &dyn Answer, table: &Table<'_>) -> Done {
-    let fields = |page: &mut Page| {
+fn print(ctl: &Ctl, reply: &dyn Printable, table: &Table<'_>) -> CommandResult {
+    let fields = |out: &mut Printer| {
         for (name, value) in table.1.iter().flat_map(|row| table.0.iter().zip(row)) {
-            page.field(name, value);
+            out.field(name, value);
         }
     };
-    ctl.print(&Forms {
+    ctl.print(&Renderings {
         fields: Some(&fields),
         table: Some(table),
-        ..Forms::of(reply, &|page| page.rows_or_table(table))
+        ..Renderings::of(reply, &|out| out.rows_or_table(table))
     })
 }

@@ -1,4 +1,4 @@
-//! The quota, limits and replica count that a restored or cloned keyspace takes over from its source.
+//! The quota, limits and replica count that a restored or cloned keyspace inherits from its source.
 
 use crate::ctl::{Ctl, Failure};
 use quorate::api::proto::etcdserverpb::MemberListRequest;
@@ -13,7 +13,7 @@ use quorate::types::keyspace::Limit;
 pub struct Settings {
     pub quota_bytes: u64,
     pub limits: pb::KeyspaceLimits,
-    /// 0 is on every member.
+    /// Number of replicas; 0 means one on every member.
     pub replicas: u64,
 }
 
@@ -53,7 +53,7 @@ impl From<pb::Keyspace> for Settings {
 }
 
 impl Settings {
-    /// The replica count, lowered with a warning if the cluster has fewer voting members.
+    /// Returns the replica count, lowered with a warning if the cluster has fewer voting members.
     pub async fn possible_replicas(&self, ctl: &Ctl, name: &str) -> Result<u64, Failure> {
         if self.replicas <= 1 {
             return Ok(self.replicas);
