@@ -1,5 +1,5 @@
-//! The model against vectors of etcd's own behaviour, so that a slip in it does not hide after
-//! the same slip in the product.
+//! Checks the model against known etcd behaviour, so that a bug in the model cannot mask the same
+//! bug in the product.
 
 use super::Model;
 use bytes::Bytes;
@@ -44,7 +44,8 @@ pub fn self_check() {
     assert_eq!(m.range_at(&read(4), 5).count, 0);
     let now = &m.range_at(&read(0), 5).kvs[0];
     assert_eq!((now.create_revision, now.version), (5, 1), "a delete ends the generation");
-    // A value compare on a missing key is false, even "not equal"; numbers compare with zero.
+    // On a missing key a value compare is always false, even "not equal". Numeric targets are
+    // compared as zero.
     let missing = |target| Compare {
         range: KeyRange::single("nope"),
         result: CompareResult::NotEqual,
@@ -52,7 +53,7 @@ pub fn self_check() {
     };
     assert!(!m.holds(&missing(CompareTarget::Value(Bytes::from_static(b"x"))), 5));
     assert!(m.holds(&missing(CompareTarget::Version(3)), 5));
-    // A revoke is one revision of deletes, each event with what was there before.
+    // A revoke deletes the lease's keys in one revision, and each event carries `prev_kv`.
     let grant = Command::LeaseGrant { id: LeaseId(9), ttl_seconds: 5 };
     assert_eq!(m.apply(&grant, Term(1)).revision, 5, "a grant makes no revision");
     for key in ["l2", "l1"] {
@@ -76,7 +77,7 @@ pub fn self_check() {
     let grant = Command::LeaseGrant { id: LeaseId(8), ttl_seconds: 9 };
     m.apply_for(None, &grant, LogIndex(20), Term(1));
     let early = Command::LeaseRevoke { ids: vec![LeaseId(8)], leader: by(19) };
-    assert!(m.apply(&early, Term(1)).reply.is_ok() && m.has_lease(LeaseId(8)), "not heard of");
+    assert!(m.apply(&early, Term(1)).reply.is_ok() && m.has_lease(LeaseId(8)), "a later grant");
     let end = Command::LeaseRevoke { ids: vec![LeaseId(8)], leader: by(20) };
     assert!(m.apply(&end, Term(1)).reply.is_ok() && !m.has_lease(LeaseId(8)));
 }

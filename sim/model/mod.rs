@@ -1,9 +1,9 @@
-//! A naive etcd keyspace: what every reply is compared with.
+//! The reference model: a naive etcd keyspace against which every reply is compared.
 //!
-//! Written from etcd's rules alone and sharing no code with the product's `mvcc`: every version of
-//! every key stays in a vector for ever, every read is a scan. Slow, and short enough to be
-//! believed. Compaction moves a number; nothing is ever removed, so that the state at any
-//! revision can be asked for at any time.
+//! The model follows etcd's semantics and shares no code with the product's `mvcc`. Every version
+//! of every key stays in a vector forever, and every read is a scan. This is slow, but short enough
+//! to verify by reading. Compaction only advances the compact revision and removes nothing, so the
+//! state at any revision can be queried at any time.
 
 mod control;
 mod rights;
@@ -39,14 +39,14 @@ struct Lease {
     keys: BTreeSet<Bytes>,
 }
 
-/// What one command did: its reply and the revision in the header after it.
+/// The result of one command: its reply and the revision in the response header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub reply: Result<Reply, ApiError>,
     pub revision: i64,
 }
 
-/// A change of a key as a watcher is told of it.
+/// A change of a key, as a watch event reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub revision: i64,
@@ -65,11 +65,12 @@ pub struct Model {
     leases: BTreeMap<LeaseId, Lease>,
     alarms: BTreeSet<(NodeId, AlarmKind)>,
     users: Users,
-    /// What watchers are told, by revision, from revision 2 on.
+    /// The watch events of each revision, starting at revision 2.
     events: Vec<Vec<Event>>,
-    /// Every compact revision there ever was.
+    /// Every revision at which the keyspace was ever compacted.
     compactions: BTreeSet<i64>,
-    /// A restore has left revisions out: there is a version of no key at the last of them.
+    /// Whether a restore bumped the revision. The store then holds one marker version, which
+    /// belongs to no key, at the last skipped revision.
     has_skipped: bool,
 }
 
@@ -99,14 +100,14 @@ impl Model {
     pub fn has_lease(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
-    /// Whether the lease is there, and was when the leader spoke: one that was granted after what
-    /// it had applied has only the id of the one it means.
-    pub fn is_meant(&self, id: LeaseId, leader: Option<LeaseLeader>) -> bool {
-        let heard = |lease: &Lease| leader.is_none_or(|by| lease.granted <= by.applied);
-        self.leases.get(&id).is_some_and(heard)
+    /// Returns whether lease `id` exists and is the lease that `leader` referred to. A lease
+    /// granted after the leader's applied index merely reuses the ID.
+    pub fn is_targeted(&self, id: LeaseId, leader: Option<LeaseLeader>) -> bool {
+        let was_known = |lease: &Lease| leader.is_none_or(|by| lease.granted <= by.applied);
+        self.leases.get(&id).is_some_and(was_known)
     }
-    /// The same state at the beginning of another log, `skipped` revisions later, where all that lies
-    /// before counts as compacted.
+    /// Carries the state over to a new Raft log, as a restore does. If `skipped` is positive, bumps
+    /// the revision by that amount and marks all earlier revisions as compacted.
     pub fn rebase(&mut self, skipped: i64) {
         self.leases.values_mut().for_each(|lease| lease.granted = LogIndex::ZERO);
         if skipped > 0 {
@@ -123,7 +124,7 @@ impl Model {
     pub fn lease_ttls(&self) -> impl Iterator<Item = (LeaseId, i64)> + '_ {
         self.leases.iter().map(|(id, lease)| (*id, lease.ttl))
     }
-    /// Each lease with its TTL in seconds and its keys, in order.
+    /// Returns each lease with its TTL in seconds and its sorted keys.
     pub fn leases(&self) -> Vec<(LeaseId, i64, Vec<Bytes>)> {
         let row = |(id, lease): (&LeaseId, &Lease)| {
             (*id, lease.ttl, lease.keys.iter().cloned().collect())
@@ -131,14 +132,15 @@ impl Model {
         self.leases.iter().map(row).collect()
     }
 
-    /// How many leases there are, and how many seconds the log says that they have left together.
+    /// Returns the number of leases and the sum of their remaining TTLs in seconds, as recorded in
+    /// the Raft log.
     pub fn leases_left(&self) -> (usize, i64) {
         let left = |lease: &Lease| if lease.remaining > 0 { lease.remaining } else { lease.ttl };
         (self.leases.len(), self.leases.values().map(left).sum())
     }
 
-    /// How many versions there are that somebody can ask for. A delete at the compact revision itself is
-    /// one of them.
+    /// Returns the number of versions that survive compaction, including tombstones at exactly the
+    /// compact revision.
     pub fn kept(&self) -> u64 {
         let of_key = |versions: &Vec<Version>| {
             let old = versions.partition_point(|version| version.main <= self.compacted);
@@ -153,13 +155,13 @@ impl Model {
         &self.users
     }
 
-    /// The keys that were on a lease at a revision, in order.
+    /// Returns the sorted keys that were attached to lease `id` at `revision`.
     pub fn lease_keys_at(&self, id: LeaseId, revision: i64) -> Vec<Bytes> {
         let mut keys = self.leased_at(revision);
         keys.retain(|key| self.version_at(key, revision).is_some_and(|kv| kv.lease == id));
         keys
     }
-    /// The keys that were on any.
+    /// Returns the keys that were attached to any lease at `revision`.
     pub fn leased_at(&self, revision: i64) -> Vec<Bytes> {
         let leased = |key: &&Bytes| {
             self.version_at(key, revision).is_some_and(|kv| kv.lease != LeaseId::NONE)
@@ -174,23 +176,23 @@ impl Model {
         self.alarms.iter().any(|alarm| alarm.1 == kind)
     }
 
-    /// The changes of one revision, in order. Revision 1 is the empty store's.
+    /// Returns the events of `revision`, in order. Revision 1 is the empty store and has none.
     pub fn events_at(&self, revision: i64) -> &[Event] {
         let at = usize::try_from(revision - 2).ok();
         at.and_then(|at| self.events.get(at)).map_or(&[], Vec::as_slice)
     }
-    /// Whether somebody has compacted exactly there.
+    /// Returns whether the keyspace was ever compacted at exactly `revision`.
     pub fn was_compacted_at(&self, revision: i64) -> bool {
         self.compactions.contains(&revision)
     }
 
-    /// The reply to a plain range when the keyspace is at revision `now`.
+    /// Returns the reply to a range request when the keyspace is at revision `now`.
     pub fn range_at(&self, request: &RangeRequest, now: i64) -> RangeReply {
         let at = if request.revision <= 0 { now } else { request.revision };
         self.scan(request, at)
     }
 
-    /// The replies to a txn of reads when the keyspace is at revision `now`.
+    /// Returns the reply to a read-only txn when the keyspace is at revision `now`.
     pub fn read_txn_at(&self, txn: &TxnRequest, now: i64) -> TxnReply {
         let succeeded = txn.compare.iter().all(|c| self.holds(c, now));
         let ops = if succeeded { &txn.success } else { &txn.failure };
@@ -207,7 +209,8 @@ impl Model {
         TxnReply { succeeded, replies }
     }
 
-    /// Each change of a key in `range` in the revisions `(after, to]`, by revision and key.
+    /// Returns the changes to keys in `range` in revisions `(after, to]`, sorted by revision and
+    /// key.
     pub fn changes(&self, range: &KeyRange, after: i64, to: i64) -> Vec<Change> {
         let mut found = Vec::new();
         for (key, versions) in self.keys.iter().filter(|(key, _)| range.contains(key)) {
@@ -216,7 +219,7 @@ impl Model {
                 if version.main > to {
                     break;
                 }
-                // What an earlier change of the same revision made is no previous version.
+                // An earlier change in the same revision does not count as the previous version.
                 let before = versions[..at].iter().rev().find(|v| v.main < version.main);
                 let prev = before.and_then(|v| v.kv.clone());
                 let (key, kv) = (key.clone(), version.kv.clone());
@@ -258,7 +261,7 @@ impl Model {
         let limit = usize::try_from(request.limit.max(0)).expect("a limit fits");
         let mut order = request.sort_order;
         if order == SortOrder::None && !filtered && limit > 0 {
-            // etcd fetches one more than the limit in key order before it sorts.
+            // etcd fetches `limit + 1` keys in key order, and only then sorts them.
             kvs.truncate(limit + 1);
         }
         let within = |value: i64, min: i64, max: i64| {
@@ -276,12 +279,12 @@ impl Model {
             order = SortOrder::Ascend;
         }
         if order != SortOrder::None {
-            // Pairs that are equal by the target stay in key order, whichever way it goes: etcd
-            // promises no order for them, and replicas must agree on one.
+            // Ties stay in ascending key order for both sort directions. etcd leaves their order
+            // unspecified, but replicas must agree on it.
             let down = order == SortOrder::Descend;
-            let sided = |order: Ordering| if down { order.reverse() } else { order };
+            let directed = |order: Ordering| if down { order.reverse() } else { order };
             kvs.sort_by(|a, b| {
-                sided(match request.sort_target {
+                directed(match request.sort_target {
                     SortTarget::Key => a.key.cmp(&b.key),
                     SortTarget::Version => a.version.cmp(&b.version),
                     SortTarget::Create => a.create_revision.cmp(&b.create_revision),
@@ -331,8 +334,9 @@ fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// What raised alarms refuse: CORRUPT everything that changes keys or leases, NOSPACE what adds.
-fn after_alarms(alarms: &BTreeSet<(NodeId, AlarmKind)>, command: &Command) -> Result<(), ApiError> {
+/// Rejects a command that an active alarm forbids. CORRUPT forbids all changes to keys or leases,
+/// and NOSPACE forbids commands that add data.
+fn check_alarms(alarms: &BTreeSet<(NodeId, AlarmKind)>, command: &Command) -> Result<(), ApiError> {
     let raised = |wanted| alarms.iter().any(|(_, kind)| *kind == wanted);
     let (changes, adds) = match command {
         Command::Put(_) | Command::LeaseGrant { .. } => (true, true),

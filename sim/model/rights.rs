@@ -1,10 +1,10 @@
-//! Who may do what, at one state of users and roles: by trying every key that matters.
+//! Permission checks of the reference model, done by testing every boundary key.
 //!
-//! Whether a user may touch a key can change only where one of its ranges begins or ends. So a
-//! range is permitted when its first key is, and each such place inside of it, and the place
-//! after all keys if it has no end. That is quadratic, and shares no arithmetic with the
-//! product's union of intervals. The refusals and their order are etcd's (`server/auth`,
-//! `server/etcdserver/apply`): nobody named, an old revision, an unknown user, the range.
+//! A user's access can change only at a key where one of the granted ranges begins or ends. A range
+//! is therefore permitted if its first key and every boundary inside it are permitted, and, for an
+//! open-ended range, some grant is open-ended too. This is quadratic, and shares no logic with the
+//! product's union of intervals. The errors and their order are etcd's (`server/auth`,
+//! `server/etcdserver/apply`): empty user, old auth revision, unknown user, then the range.
 
 use super::users::Users;
 use bytes::Bytes;
@@ -14,18 +14,18 @@ use quorate::types::{ApiError, Command, KeyRange, LeaseId};
 
 pub type Verdict = Result<(), ApiError>;
 
-/// What somebody wants to do with keys.
+/// The kind of access to keys that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
     Read,
     Write,
 }
 
-/// Tells the keys on a lease.
+/// Returns the keys attached to a lease.
 pub type KeysOf<'k> = &'k dyn Fn(LeaseId) -> Vec<Bytes>;
 
-/// Where a range stops to hold keys, unless it goes on for ever.
-fn stop(range: &KeyRange) -> Option<Bytes> {
+/// Returns the exclusive end of `range`, or `None` if the range is open-ended.
+fn exclusive_end(range: &KeyRange) -> Option<Bytes> {
     if range.end.as_ref() == [0] {
         return None;
     }
@@ -36,23 +36,23 @@ fn stop(range: &KeyRange) -> Option<Bytes> {
     Some(Bytes::from(next))
 }
 
-fn holds(range: &KeyRange, key: &Bytes) -> bool {
-    range.key <= *key && stop(range).is_none_or(|stop| *key < stop)
+fn range_contains(range: &KeyRange, key: &Bytes) -> bool {
+    range.key <= *key && exclusive_end(range).is_none_or(|exclusive_end| *key < exclusive_end)
 }
 
-/// Whether these ranges together hold all of one. Of a range that holds nothing its first key
-/// counts, as for etcd.
-fn hold_all(granted: &[&KeyRange], asked: &KeyRange) -> bool {
-    let mut places = vec![asked.key.clone()];
+/// Returns whether the `granted` ranges together cover `requested`. As in etcd, an empty range is
+/// covered if its start key is.
+fn covers(granted: &[&KeyRange], requested: &KeyRange) -> bool {
+    let mut boundaries = vec![requested.key.clone()];
     for range in granted {
-        places.extend([Some(range.key.clone()), stop(range)].into_iter().flatten());
+        boundaries.extend([Some(range.key.clone()), exclusive_end(range)].into_iter().flatten());
     }
-    let behind_all = stop(asked).is_some() || granted.iter().any(|range| stop(range).is_none());
-    behind_all
-        && places
+    let covers_open_end = exclusive_end(requested).is_some() || granted.iter().any(|range| exclusive_end(range).is_none());
+    covers_open_end
+        && boundaries
             .iter()
-            .filter(|place| **place == asked.key || holds(asked, place))
-            .all(|place| granted.iter().any(|range| holds(range, place)))
+            .filter(|boundary| **boundary == requested.key || range_contains(requested, boundary))
+            .all(|boundary| granted.iter().any(|range| range_contains(range, boundary)))
 }
 
 impl Users {
@@ -60,8 +60,8 @@ impl Users {
         self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))
     }
 
-    /// One range of keys.
-    pub fn range(&self, caller: Option<&Caller>, wish: Wish, range: &KeyRange) -> Verdict {
+    /// Checks that `caller` has the given kind of access to `range`.
+    pub fn range(&self, caller: Option<&Caller>, access: Wish, range: &KeyRange) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -75,17 +75,17 @@ impl Users {
         let Some(user) = self.users.get(&caller.user) else {
             return Err(ApiError::PermissionDenied);
         };
-        let grants = |p: &&Permission| match wish {
+        let grants = |p: &&Permission| match access {
             Wish::Read => p.kind.reads(),
             Wish::Write => p.kind.writes(),
         };
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         let granted: Vec<&KeyRange> = roles.flatten().filter(grants).map(|p| &p.range).collect();
-        let permitted = self.is_root(&caller.user) || hold_all(&granted, range);
+        let permitted = self.is_root(&caller.user) || covers(&granted, range);
         if permitted { Ok(()) } else { Err(ApiError::PermissionDenied) }
     }
 
-    /// What only root may: whatever the revision, as in etcd.
+    /// Checks that `caller` has the root role. As in etcd, the auth revision is ignored.
     pub fn admin(&self, caller: Option<&Caller>) -> Verdict {
         let name = caller.map_or("", |caller| caller.user.as_str());
         match name {
@@ -97,32 +97,34 @@ impl Users {
         }
     }
 
-    /// What anybody may who says a name.
+    /// Checks only that the request names a user, if auth is enabled.
     pub fn known(&self, caller: Option<&Caller>) -> Verdict {
         if self.enabled && caller.is_none() { Err(ApiError::UserEmpty) } else { Ok(()) }
     }
 
-    /// Each of these keys, which are on a lease; root need not be of today.
-    pub fn keys(&self, caller: Option<&Caller>, wish: Wish, keys: &[Bytes]) -> Verdict {
+    /// Checks access to each of `keys`, which are attached to a lease. A user with the root role
+    /// passes even with an old auth revision.
+    pub fn keys(&self, caller: Option<&Caller>, access: Wish, keys: &[Bytes]) -> Verdict {
         if self.admin(caller).is_ok() {
             return Ok(());
         }
-        keys.iter().try_for_each(|key| self.range(caller, wish, &KeyRange::single(key.clone())))
+        keys.iter().try_for_each(|key| self.range(caller, access, &KeyRange::single(key.clone())))
     }
 
-    /// A command of the log.
-    pub fn command(&self, caller: Option<&Caller>, command: &Command, on: KeysOf<'_>) -> Verdict {
+    /// Checks that `caller` may run a committed command.
+    pub fn command(&self, caller: Option<&Caller>, command: &Command, keys_of: KeysOf<'_>) -> Verdict {
         match command {
             _ if !self.enabled => Ok(()),
-            Command::Put(put) => self.put(caller, put, on),
+            Command::Put(put) => self.put(caller, put, keys_of),
             Command::DeleteRange(delete) => self.delete(caller, delete),
-            Command::Txn(txn) => self.txn(caller, txn, on),
+            Command::Txn(txn) => self.txn(caller, txn, keys_of),
             Command::LeaseRevoke { ids, leader: None } => {
-                ids.iter().try_for_each(|id| self.keys(caller, Wish::Write, &on(*id)))
+                ids.iter().try_for_each(|id| self.keys(caller, Wish::Write, &keys_of(*id)))
             }
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(()),
             Command::Auth(_) | Command::Compact(_) => self.admin(caller),
-            // Members' own, and what their API has looked at before.
+            // Members issue these commands themselves, or the API has checked them before
+            // proposing.
             Command::LeaseRevoke { .. }
             | Command::LeaseGrant { .. }
             | Command::LeaseCheckpoint { .. }
@@ -131,12 +133,13 @@ impl Users {
         }
     }
 
-    /// Who may not revoke a lease may not attach to it; who asks for the pair before reads it.
-    fn put(&self, caller: Option<&Caller>, put: &PutRequest, on: KeysOf<'_>) -> Verdict {
+    /// Checks a put. Attaching to a lease needs the same permission as revoking the lease, and
+    /// `prev_kv` needs read permission.
+    fn put(&self, caller: Option<&Caller>, put: &PutRequest, keys_of: KeysOf<'_>) -> Verdict {
         let key = KeyRange::single(put.key.clone());
         self.range(caller, Wish::Write, &key)?;
         if put.lease != LeaseId::NONE {
-            self.keys(caller, Wish::Write, &on(put.lease))?;
+            self.keys(caller, Wish::Write, &keys_of(put.lease))?;
         }
         if put.prev_kv { self.range(caller, Wish::Read, &key) } else { Ok(()) }
     }
@@ -146,31 +149,31 @@ impl Users {
         if delete.prev_kv { self.range(caller, Wish::Read, &delete.range) } else { Ok(()) }
     }
 
-    /// Whatever it may come to do: compares, and both branches.
-    pub fn txn(&self, caller: Option<&Caller>, txn: &TxnRequest, on: KeysOf<'_>) -> Verdict {
+    /// Checks everything that a txn might do: its compares and both of its branches.
+    pub fn txn(&self, caller: Option<&Caller>, txn: &TxnRequest, keys_of: KeysOf<'_>) -> Verdict {
         for compare in &txn.compare {
             self.range(caller, Wish::Read, &compare.range)?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 RequestOp::Range(range) => self.range(caller, Wish::Read, &range.range)?,
-                RequestOp::Put(put) => self.put(caller, put, on)?,
+                RequestOp::Put(put) => self.put(caller, put, keys_of)?,
                 RequestOp::DeleteRange(delete) => self.delete(caller, delete)?,
-                RequestOp::Txn(inner) => self.txn(caller, inner, on)?,
+                RequestOp::Txn(inner) => self.txn(caller, inner, keys_of)?,
             }
         }
         Ok(())
     }
 }
 
-/// Vectors of etcd's answers.
+/// Checks `covers` against known etcd results.
 pub(super) fn self_check() {
     let range = |text: &str| match text.split_once("..") {
         None => KeyRange::single(text.to_owned()),
         Some((from, "")) => KeyRange::new(from.to_owned(), vec![0]),
         Some((from, to)) => KeyRange::new(from.to_owned(), to.to_owned()),
     };
-    for (granted, asked, permitted) in [
+    for (granted, requested, permitted) in [
         ("b..d", "b", true),
         ("b..d", "d", false),
         ("b..d", "b..d", true),
@@ -186,13 +189,13 @@ pub(super) fn self_check() {
         ("b", "b..b\0", true),
         ("b", "b..c", false),
         ("b b\0..c", "b..c", true),
-        // Nothing lies in the range: who has its first key may ask.
+        // An empty range needs permission only for its start key.
         ("c..d", "c..a", true),
         ("a..b", "c..a", false),
         ("", "a", false),
     ] {
         let granted: Vec<KeyRange> = granted.split_whitespace().map(range).collect();
         let granted: Vec<&KeyRange> = granted.iter().collect();
-        assert_eq!(hold_all(&granted, &range(asked)), permitted, "{granted:?} and {asked:?}");
+        assert_eq!(covers(&granted, &range(requested)), permitted, "{granted:?} and {requested:?}");
     }
 }

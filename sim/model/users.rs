@@ -1,8 +1,8 @@
-//! Users and roles, the naive way: names, lists and a counter, and every token by name.
+//! Auth state of the reference model: users, roles, a revision counter and tokens, in plain maps.
 //!
-//! What a user may do is worked out anew at each question (`rights`), from etcd's rules and with
-//! no code of the product's. One value is the state at one place in the log: members that lag
-//! answer from an older one.
+//! Permissions are recomputed for each check (in `rights`), following etcd's semantics and using
+//! none of the product's code. A `Users` value is the state at one Raft log index; a lagging member
+//! answers from an older value.
 
 use bytes::Bytes;
 use quorate::types::auth::{AuthCommand, Permission, PermissionKind, ROOT};
@@ -16,23 +16,23 @@ pub(super) struct User {
     pub roles: BTreeSet<String>,
 }
 
-/// What a role may do with which range: one kind for each range.
+/// A role's permissions, at most one for each key range.
 pub(super) type Role = Vec<Permission>;
 
-/// See the module's documentation.
+/// The auth state of a keyspace at one Raft log index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
     pub(super) enabled: bool,
     pub(super) users: BTreeMap<String, User>,
     pub(super) roles: BTreeMap<String, Role>,
-    /// Changes so far.
+    /// Number of changes that have increased the auth revision.
     changes: u64,
-    /// Whom each token stands for that was given out and not taken back.
+    /// Maps each valid token to its user.
     tokens: BTreeMap<String, String>,
 }
 
-/// All there is to compare of a replica: whether users count, their revision, each user with its
-/// password and roles, each role with what it may do.
+/// A replica's auth state in comparable form: whether auth is enabled, the auth revision, each
+/// user's password and roles, and each role's permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserRows {
     pub enabled: bool,
@@ -42,7 +42,7 @@ pub struct UserRows {
 }
 
 impl UserRows {
-    /// A role's permissions have no order of their own.
+    /// Builds the row for a role. Permissions are unordered, so they are sorted for comparison.
     pub fn role(
         name: &str,
         permissions: impl Iterator<Item = Permission>,
@@ -60,7 +60,7 @@ impl Users {
     pub fn revision(&self) -> u64 {
         1 + self.changes
     }
-    /// Whom a token stands for here.
+    /// Returns the user that `token` belongs to, if the token is valid.
     pub fn token(&self, token: &str) -> Option<&str> {
         self.tokens.get(token).map(String::as_str)
     }
@@ -77,7 +77,7 @@ impl Users {
         }
     }
 
-    /// Makes a change that somebody was permitted to make. `index` is its place in the log.
+    /// Applies an auth command that has passed the permission check. `index` is its Raft log index.
     pub(super) fn run(
         &mut self,
         command: &AuthCommand,
@@ -91,7 +91,7 @@ impl Users {
         Ok(Reply::Auth)
     }
 
-    /// The password was compared before, by whoever asked.
+    /// Issues a token. The proposing member has already verified the password.
     fn authenticate(
         &mut self,
         user: &str,
@@ -112,12 +112,12 @@ impl Users {
         Ok(Reply::Authenticated { token, auth_revision: self.revision() })
     }
 
-    /// What was given out to a user proves nothing any more.
-    fn take_back(&mut self, name: &str) {
+    /// Invalidates all tokens of the user `name`.
+    fn revoke_tokens(&mut self, name: &str) {
         self.tokens.retain(|_, user| user != name);
     }
 
-    /// Whether the revision grows by it.
+    /// Applies a change to the auth state, and returns whether it increases the auth revision.
     fn change(&mut self, command: &AuthCommand) -> Result<bool, ApiError> {
         match command {
             AuthCommand::Enable => {
@@ -136,7 +136,7 @@ impl Users {
                 }
                 Ok(std::mem::take(&mut self.enabled))
             }
-            AuthCommand::Authenticate { .. } => unreachable!("it changes nobody"),
+            AuthCommand::Authenticate { .. } => unreachable!("`run` handles Authenticate"),
             AuthCommand::UserAdd { user, password_hash } => {
                 if user.is_empty() {
                     return Err(ApiError::UserEmpty);
@@ -149,9 +149,9 @@ impl Users {
                 Ok(true)
             }
             AuthCommand::UserDelete { user } => {
-                self.spares_root(user)?;
+                self.protect_root(user)?;
                 self.users.remove(user).ok_or(ApiError::UserNotFound)?;
-                self.take_back(user);
+                self.revoke_tokens(user);
                 Ok(true)
             }
             AuthCommand::UserChangePassword { user: name, password_hash } => {
@@ -159,7 +159,7 @@ impl Users {
                 if let Some(password) = &mut user.password {
                     *password = password_hash.clone();
                 }
-                self.take_back(name);
+                self.revoke_tokens(name);
                 Ok(true)
             }
             AuthCommand::UserGrantRole { user, role } => {
@@ -172,7 +172,7 @@ impl Users {
             }
             AuthCommand::UserRevokeRole { user, role } => {
                 if user == ROOT {
-                    self.spares_root(role)?;
+                    self.protect_root(role)?;
                 }
                 let user = self.users.get_mut(user).ok_or(ApiError::UserNotFound)?;
                 if user.roles.remove(role) { Ok(true) } else { Err(ApiError::RoleNotGranted) }
@@ -188,7 +188,7 @@ impl Users {
                 Ok(true)
             }
             AuthCommand::RoleDelete { role } => {
-                self.spares_root(role)?;
+                self.protect_root(role)?;
                 self.roles.remove(role).ok_or(ApiError::RoleNotFound)?;
                 for user in self.users.values_mut() {
                     user.roles.remove(role);
@@ -204,21 +204,22 @@ impl Users {
                     return Err(ApiError::InvalidAuthManagement);
                 }
                 let role = self.roles.get_mut(role).ok_or(ApiError::RoleNotFound)?;
-                role.retain(|there| there.range != *range);
+                role.retain(|existing| existing.range != *range);
                 role.push(permission.clone());
                 Ok(true)
             }
             AuthCommand::RoleRevokePermission { role, range } => {
                 let role = self.roles.get_mut(role).ok_or(ApiError::RoleNotFound)?;
                 let before = role.len();
-                role.retain(|there| there.range != *range);
+                role.retain(|existing| existing.range != *range);
                 if role.len() < before { Ok(true) } else { Err(ApiError::PermissionNotGranted) }
             }
         }
     }
 
-    /// Who lets users count must not lock everybody out.
-    fn spares_root(&self, name: &str) -> Result<(), ApiError> {
+    /// Rejects the removal of the root user or role while auth is enabled, which would lock
+    /// everyone out.
+    fn protect_root(&self, name: &str) -> Result<(), ApiError> {
         if self.enabled && name == ROOT { Err(ApiError::InvalidAuthManagement) } else { Ok(()) }
     }
 }

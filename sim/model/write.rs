@@ -1,6 +1,6 @@
-//! What commands do to the model: one entry of the log at a time, as etcd's apply does it.
+//! Applies commands to the model, one Raft log entry at a time, with etcd's semantics.
 
-use super::{Lease, Model, Outcome, Version, after_alarms};
+use super::{Lease, Model, Outcome, Version, check_alarms};
 use bytes::Bytes;
 use quorate::types::auth::Caller;
 use quorate::types::command::{
@@ -12,7 +12,8 @@ use quorate::types::reply::{
 };
 use quorate::types::{ApiError, Command, LeaseId, LogIndex, Term};
 
-/// The writes of one command share a revision, which exists only if there is at least one.
+/// A command being applied. Its writes share one revision, which is created only if something
+/// changes.
 pub(super) struct Write<'a> {
     model: &'a mut Model,
     changed: bool,
@@ -21,13 +22,13 @@ pub(super) struct Write<'a> {
 }
 
 impl Model {
-    /// Runs one command of the committed log, while users do not count. `term` is the term of its
-    /// entry.
+    /// Applies a committed command that has no caller, as when auth is disabled. `term` is the term
+    /// of the command's entry.
     pub fn apply(&mut self, command: &Command, term: Term) -> Outcome {
         self.apply_for(None, command, LogIndex::ZERO, term)
     }
 
-    /// The same on somebody's behalf. `index` is its place in the log.
+    /// Applies a committed command on behalf of `caller`. `index` and `term` identify its entry.
     pub fn apply_for(
         &mut self,
         caller: Option<&Caller>,
@@ -43,7 +44,7 @@ impl Model {
 }
 
 impl Write<'_> {
-    /// The revision that this command's own reads see and its headers carry.
+    /// Returns the revision that this command's own reads see and that its headers carry.
     fn now(&self) -> i64 {
         self.model.revision + i64::from(self.changed)
     }
@@ -55,7 +56,7 @@ impl Write<'_> {
         index: LogIndex,
         term: Term,
     ) -> Result<Reply, ApiError> {
-        after_alarms(&self.model.alarms, command)?;
+        check_alarms(&self.model.alarms, command)?;
         let keys = |id| self.model.lease_keys_at(id, self.model.revision);
         self.model.users.command(caller, command, &keys)?;
         match command {
@@ -100,7 +101,7 @@ impl Write<'_> {
                     return Err(ApiError::NotLeader);
                 }
                 for (id, left) in remaining {
-                    if self.model.is_meant(*id, *leader)
+                    if self.model.is_targeted(*id, *leader)
                         && let Some(lease) = self.model.leases.get_mut(id)
                     {
                         lease.remaining = *left;
@@ -133,9 +134,9 @@ impl Write<'_> {
         }
     }
 
-    /// A client's revoke names one lease that must exist; a leader's expiry names any number,
-    /// counts only in the leader's own term, and skips those that are gone and those that the
-    /// leader had not heard of when it said so.
+    /// Revokes leases. A client's revoke names one lease, which must exist. A leader's expiry may
+    /// name many, is valid only in that leader's term, and skips leases that are gone or were
+    /// granted after the leader's applied index.
     fn revoke(
         &mut self,
         ids: &[LeaseId],
@@ -152,14 +153,14 @@ impl Write<'_> {
             }
         }
         for id in ids {
-            if !self.model.is_meant(*id, leader) {
+            if !self.model.is_targeted(*id, leader) {
                 continue;
             }
-            let lease = self.model.leases.remove(id).expect("it is meant");
+            let lease = self.model.leases.remove(id).expect("a targeted lease exists");
             for key in lease.keys {
                 self.remove(&key);
             }
-            // Each lease that had keys makes a revision of its own.
+            // Each revoked lease that had keys creates a separate revision.
             self.end_revision();
         }
         Ok(Reply::LeaseRevoke)
@@ -225,8 +226,8 @@ impl Write<'_> {
 
     fn record(&mut self, key: &Bytes, kv: Option<KeyValue>) {
         let main = self.model.revision + 1;
-        // What an earlier change of the same revision made is no previous version, and a key that
-        // is created has none, even if this revision has deleted one.
+        // An earlier change in the same revision does not count as the previous version. A newly
+        // created key has no previous version, even if this revision also deleted the key.
         let is_created = kv.as_ref().is_some_and(|kv| kv.create_revision == main);
         let before = if is_created { None } else { self.model.version_at(key, main - 1) };
         let prev_kv = before.cloned();
@@ -249,7 +250,8 @@ impl Write<'_> {
         }
     }
 
-    /// Decides every compare before anything is written, outer before inner, along the taken path.
+    /// Evaluates the compares of `txn` and of the nested txns in the chosen branches, outer first,
+    /// and appends the results to `path`. This runs before anything is written.
     fn choose(&self, txn: &TxnRequest, path: &mut Vec<bool>) {
         let taken = txn.compare.iter().all(|c| self.model.holds(c, self.model.revision));
         path.push(taken);
