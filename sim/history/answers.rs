@@ -1,6 +1,6 @@
-//! Answers against the log: each at its own position, and that position in real time.
+//! Checks each response against the model at its log index, and that index against real-time order.
 
-use super::{Answer, Call, Done, Keyspace, Open, unique_value};
+use super::{Answer, Call, Applied, Keyspace, Open, unique_value};
 use crate::safety::{Checked, broken, ensure};
 use quorate::mvcc::quota_cost;
 use quorate::types::command::AlarmKind;
@@ -44,7 +44,7 @@ impl Keyspace {
                 );
                 self.refused.insert(value.clone());
             }
-            if is_verdict(error) && !never {
+            if is_apply_error(error) && !never {
                 return self.rejected(open, command, error);
             }
         }
@@ -70,15 +70,16 @@ impl Keyspace {
         Ok(())
     }
 
-    /// A write that the state machine refused: its command is in the log, with that verdict.
+    /// Checks a write that the state machine rejected: its command must be in the Raft log with
+    /// that error as its outcome.
     fn rejected(&mut self, open: &Open, command: &Command, error: &ApiError) -> Checked {
         let found = self
             .positions
             .range(open.floor.index.next()..)
-            .find(|(index, there)| {
-                there.outcome.reply.as_ref() == Err(error)
-                    && same_command(command, &there.command)
-                    && there.caller == open.caller
+            .find(|(index, logged)| {
+                logged.outcome.reply.as_ref() == Err(error)
+                    && same_command(command, &logged.command)
+                    && logged.caller == open.caller
                     && !self.claimed.contains(index)
             })
             .map(|(index, _)| *index);
@@ -100,7 +101,7 @@ impl Keyspace {
         let group = open.group;
         match (&open.call, answer) {
             (Call::Write(sent), Answer::Wrote { reply, revision, index }) => {
-                let Some(Done { caller, command, outcome }) = self.positions.get(&index) else {
+                let Some(Applied { caller, command, outcome }) = self.positions.get(&index) else {
                     ensure!(
                         false,
                         "acked-not-committed",
@@ -131,7 +132,7 @@ impl Keyspace {
                      behalf of {caller:?}",
                     open.caller
                 );
-                self.told_by_right(group, caller.as_ref(), index, &reply)?;
+                self.check_reply_readable(group, caller.as_ref(), index, &reply)?;
                 ensure!(
                     outcome.reply == reply && outcome.revision == revision,
                     "wrong-reply",
@@ -141,7 +142,7 @@ impl Keyspace {
                     outcome.revision
                 );
                 if let Ok(Reply::LeaseGrant { id, ttl_seconds }) = &reply {
-                    self.leases.told_alive(now_us, *id, open.started_us, *ttl_seconds)?;
+                    self.leases.record_renewal(now_us, *id, open.started_us, *ttl_seconds)?;
                 }
                 self.floor.index = self.floor.index.max(index);
                 self.floor.revision = self.floor.revision.max(revision);
@@ -190,21 +191,21 @@ impl Keyspace {
             (Call::KeepAlive(id), Answer::KeptAlive { ttl_seconds }) => {
                 let floor = open.floor.index;
                 if ttl_seconds > 0 {
-                    self.leases.lives(group, *id, floor)?;
-                    self.leases.told_alive(now_us, *id, open.started_us, ttl_seconds)
+                    self.leases.check_alive(group, *id, floor)?;
+                    self.leases.record_renewal(now_us, *id, open.started_us, ttl_seconds)
                 } else {
-                    self.leases.is_gone(now_us, group, *id, floor)
+                    self.leases.check_gone(now_us, group, *id, floor)
                 }
             }
             (Call::LeaseTtl(id), Answer::LeaseTtl { granted_seconds, remaining_seconds }) => {
                 let floor = open.floor.index;
                 if remaining_seconds < 0 {
-                    return self.leases.is_gone(now_us, group, *id, floor);
+                    return self.leases.check_gone(now_us, group, *id, floor);
                 }
-                self.leases.lives(group, *id, floor)?;
-                let asked_us = open.started_us;
+                self.leases.check_alive(group, *id, floor)?;
+                let began_us = open.started_us;
                 let (granted, left) = (granted_seconds, remaining_seconds);
-                self.leases.time_left(now_us, asked_us, group, *id, granted, left)
+                self.leases.check_time_left(now_us, began_us, group, *id, granted, left)
             }
             (Call::Leases, Answer::Leases { leases, applied }) => {
                 ensure!(
@@ -214,7 +215,7 @@ impl Keyspace {
                     open.floor.index
                 );
                 let ids: Vec<_> = leases.iter().map(|lease| lease.0).collect();
-                self.leases.listed(group, &ids, applied)
+                self.leases.check_list(group, &ids, applied)
             }
             (call, answer) => broken!("wrong-kind", format!("{call:?} is answered {answer:?}")),
         }
@@ -237,15 +238,16 @@ impl Keyspace {
                 open.call,
                 open.floor.revision
             );
-            // What a serializable read has shown is no promise to others; a linearizable one is.
+            // Only a linearizable read sets a lower bound for later calls.
             self.floor.revision = self.floor.revision.max(revision);
         }
         Ok(())
     }
 }
 
-/// Errors that only the state machine gives: the command went through the log.
-fn is_verdict(error: &ApiError) -> bool {
+/// Returns whether `error` comes from the state machine, which means that the command went through
+/// the Raft log.
+fn is_apply_error(error: &ApiError) -> bool {
     matches!(
         error,
         ApiError::KeyNotFound
@@ -267,8 +269,8 @@ fn is_verdict(error: &ApiError) -> bool {
     ) || is_refusal(error)
 }
 
-/// What somebody is told who may not do what was asked. By the log, or by a member's own state
-/// before anything gets there (then it is for good: `never`).
+/// Returns whether `error` is an authorization failure. It arises either when the command is
+/// applied, or in the member's check before proposing; in the latter case `never` is set.
 pub fn is_refusal(error: &ApiError) -> bool {
     matches!(
         error,
@@ -279,8 +281,8 @@ pub fn is_refusal(error: &ApiError) -> bool {
     )
 }
 
-/// The committed command is the sent one, but for what the member fills in: a drawn lease id and a
-/// TTL raised to the least one.
+/// Returns whether `committed` equals `sent`, apart from what the member fills in: a generated
+/// lease ID, and a TTL raised to the minimum.
 pub(super) fn same_command(sent: &Command, committed: &Command) -> bool {
     match (sent, committed) {
         (

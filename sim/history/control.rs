@@ -1,4 +1,4 @@
-//! Negative controls: each corrupts one record of a good history and must be noticed.
+//! Checker self-tests. Each corrupts one record of a valid history and expects a violation.
 
 use super::{Answer, Call, History};
 use crate::rules::control::control;
@@ -22,7 +22,7 @@ fn read(revision: i64) -> RangeRequest {
     RangeRequest { range: KeyRange::single("k"), revision, ..RangeRequest::default() }
 }
 
-/// A command on its way into the log.
+/// Wraps `command` in a proposal with sequence number `seq`.
 pub(super) fn proposal(seq: u64, command: Command) -> Proposal {
     Proposal { id: RequestId { origin: 1, seq }, caller: None, command: command.into() }
 }
@@ -44,31 +44,31 @@ fn failed(error: ApiError) -> Answer {
 }
 
 pub fn self_check() {
-    // Two acknowledged writes, then one read, then one write that is refused.
-    let story = |spoil: u8| -> Result<(), Violation> {
+    // Two acknowledged writes, then one read, then one rejected write.
+    let scenario = |corruption: u8| -> Result<(), Violation> {
         let mut h = History::new(1, 0);
         for seq in 1..=2_u64 {
             let command = put(if seq == 1 { "a" } else { "b" });
             let call = h.begin(seq * 10, G, Call::Write(command.clone()));
             h.commit(seq * 10 + 1, G, &log(seq), Some(proposal(seq, command)))?;
-            let revision = 1 + seq as i64 + i64::from(spoil == 1 && seq == 2);
+            let revision = 1 + seq as i64 + i64::from(corruption == 1 && seq == 2);
             h.end(seq * 10 + 2, call, wrote(revision, seq))?;
         }
         let call = h.begin(40, G, Call::Range(read(0)));
-        let revision = if spoil == 2 { 2 } else { 3 };
+        let revision = if corruption == 2 { 2 } else { 3 };
         let mut reply = h.model(G).range_at(&read(0), revision);
-        if spoil == 3 {
+        if corruption == 3 {
             reply.kvs[0].value = Bytes::from_static(b"a");
         }
-        if spoil == 5 {
+        if corruption == 5 {
             h.quorum_lost(39);
         }
         h.end(41, call, Answer::Range { reply, revision })?;
-        if spoil == 4 {
+        if corruption == 4 {
             h.commit(50, G, &log(3), Some(proposal(1, put("a"))))?;
         }
         let call = h.begin(60, G, Call::Write(put("c")));
-        match spoil {
+        match corruption {
             6 => h.end(61, call, wrote(4, 3))?,
             8 => h.end(61, call, wrote(3, 2))?,
             _ => {
@@ -76,7 +76,7 @@ pub fn self_check() {
                 h.end(61, call, Answer::Failed { error, never: true })?;
             }
         }
-        if spoil == 7 {
+        if corruption == 7 {
             h.commit(62, G, &log(3), Some(proposal(9, put("c"))))?;
         }
         Ok(())
@@ -91,8 +91,8 @@ pub fn self_check() {
         "refused-but-done",
         "answered-twice",
     ];
-    for (spoil, rule) in (1_u8..).zip(expected) {
-        control(rule, |spoilt| story(if spoilt { spoil } else { 0 }));
+    for (corruption, rule) in (1_u8..).zip(expected) {
+        control(rule, |corrupt| scenario(if corrupt { corruption } else { 0 }));
     }
     writes();
     reads();
@@ -101,51 +101,52 @@ pub fn self_check() {
 }
 
 fn writes() {
-    control("wrong-alarm", |spoilt| {
+    control("wrong-alarm", |corrupt| {
         let mut h = History::new(1, 0);
         let call = h.begin(1, G, Call::Write(put("d")));
-        h.end(2, call, failed(if spoilt { ApiError::NoSpace } else { ApiError::Timeout }))
+        h.end(2, call, failed(if corrupt { ApiError::NoSpace } else { ApiError::Timeout }))
     });
-    control("refused-for-space", |spoilt| {
+    control("refused-for-space", |corrupt| {
         let mut h = History::new(1, 0);
         h.quota = true;
         let revoke = Command::LeaseRevoke { ids: vec![LeaseId(7)], leader: None };
-        let call = h.begin(1, G, Call::Write(if spoilt { revoke } else { put("d") }));
+        let call = h.begin(1, G, Call::Write(if corrupt { revoke } else { put("d") }));
         h.end(2, call, failed(ApiError::NoSpace))
     });
-    // A lease that is not there: the log says so, or nobody does.
-    control("wrong-verdict", |spoilt| {
+    // A `LeaseNotFound` error is valid only if the Raft log has a command with that outcome.
+    control("wrong-verdict", |corrupt| {
         let mut h = History::new(1, 0);
         let revoke = Command::LeaseRevoke { ids: vec![LeaseId(7)], leader: None };
         let call = h.begin(1, G, Call::Write(revoke.clone()));
-        let there = if spoilt { put("other") } else { revoke };
-        h.commit(2, G, &log(1), Some(proposal(1, there)))?;
+        let logged = if corrupt { put("other") } else { revoke };
+        h.commit(2, G, &log(1), Some(proposal(1, logged)))?;
         h.end(3, call, failed(ApiError::LeaseNotFound))
     });
-    control("wrong-command", |spoilt| {
+    control("wrong-command", |corrupt| {
         let mut h = History::new(1, 0);
         let call = h.begin(1, G, Call::Write(put("a")));
-        let there = put(if spoilt { "b" } else { "a" });
-        h.commit(2, G, &log(1), Some(proposal(1, there)))?;
+        let logged = put(if corrupt { "b" } else { "a" });
+        h.commit(2, G, &log(1), Some(proposal(1, logged)))?;
         h.end(3, call, wrote(2, 1))
     });
-    control("wrong-kind", |spoilt| {
+    control("wrong-kind", |corrupt| {
         let mut h = History::new(1, 0);
         let call = h.begin(1, G, Call::Write(put("a")));
         h.commit(2, G, &log(1), Some(proposal(1, put("a"))))?;
         let other = Answer::KeptAlive { ttl_seconds: 1 };
-        h.end(3, call, if spoilt { other } else { wrote(2, 1) })
+        h.end(3, call, if corrupt { other } else { wrote(2, 1) })
     });
-    control("undecodable", |spoilt| {
-        let kind = if spoilt { EntryKind::Command } else { EntryKind::Empty };
+    control("undecodable", |corrupt| {
+        let kind = if corrupt { EntryKind::Command } else { EntryKind::Empty };
         History::new(1, 0).commit(1, G, &Entry { kind, ..log(1) }, None)
     });
-    control("commit-gap", |spoilt| {
+    control("commit-gap", |corrupt| {
         let mut h = History::new(1, 0);
-        h.commit(1, G, &log(if spoilt { 2 } else { 1 }), Some(proposal(1, put("a"))))
+        h.commit(1, G, &log(if corrupt { 2 } else { 1 }), Some(proposal(1, put("a"))))
     });
-    // The first of two writes is answered to somebody who asked when the second had been.
-    control("real-time-order", |spoilt| {
+    // The bad case matches the first write to a call that began after the second write was
+    // acknowledged.
+    control("real-time-order", |corrupt| {
         let mut h = History::new(1, 0);
         let early = h.begin(1, G, Call::Write(put("a")));
         h.commit(2, G, &log(1), Some(proposal(1, put("a"))))?;
@@ -153,13 +154,13 @@ fn writes() {
         h.commit(4, G, &log(2), Some(proposal(2, put("b"))))?;
         h.end(5, second, wrote(3, 2))?;
         let late = h.begin(6, G, Call::Write(put("a")));
-        h.end(7, if spoilt { late } else { early }, wrote(2, 1))
+        h.end(7, if corrupt { late } else { early }, wrote(2, 1))
     });
 }
 
 fn reads() {
-    // Two writes, at revisions 2 and 3, and a compaction at 3 if so.
-    let story = |compacted: bool| -> Result<History, Violation> {
+    // Two writes, at revisions 2 and 3, optionally followed by a compaction at 3.
+    let scenario = |compacted: bool| -> Result<History, Violation> {
         let mut h = History::new(1, 0);
         for (seq, value) in [(1, "a"), (2, "b")] {
             h.commit(seq, G, &log(seq), Some(proposal(seq, put(value))))?;
@@ -173,21 +174,22 @@ fn reads() {
         }
         Ok(h)
     };
-    // A read of a revision is answered from the state of another.
+    // Answers a read of `revision` with the content of revision `from`, and with `header` as the
+    // header revision.
     let ask = |mut h: History, revision, from, header| {
         let call = h.begin(6, G, Call::Range(read(revision)));
         let reply = h.model(G).range_at(&read(from), header);
         h.end(7, call, Answer::Range { reply, revision: header })
     };
-    control("read-uncommitted", |spoilt| ask(story(false)?, 0, 3, if spoilt { 4 } else { 3 }));
-    control("read-future", |spoilt| ask(story(false)?, 3, 3, if spoilt { 2 } else { 3 }));
-    control("read-compacted", |spoilt| {
-        let revision = if spoilt { 2 } else { 3 };
-        ask(story(true)?, revision, revision, 3)
+    control("read-uncommitted", |corrupt| ask(scenario(false)?, 0, 3, if corrupt { 4 } else { 3 }));
+    control("read-future", |corrupt| ask(scenario(false)?, 3, 3, if corrupt { 2 } else { 3 }));
+    control("read-compacted", |corrupt| {
+        let revision = if corrupt { 2 } else { 3 };
+        ask(scenario(true)?, revision, revision, 3)
     });
-    control("linearizable-read", |spoilt| {
-        let mut h = story(false)?;
-        let call = h.begin(6, G, Call::Range(read(if spoilt { 1 } else { 9 })));
+    control("linearizable-read", |corrupt| {
+        let mut h = scenario(false)?;
+        let call = h.begin(6, G, Call::Range(read(if corrupt { 1 } else { 9 })));
         h.end(7, call, failed(ApiError::FutureRevision))
     });
 }

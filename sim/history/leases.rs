@@ -1,8 +1,9 @@
-//! Leases by true time: the simulator's clock, which no member has.
+//! Checks leases against true time, which is the simulator's clock and is not visible to members.
 //!
-//! A lease is *kept* from the begin of a call that was told it lives. Its leader may end it only
-//! when its TTL has passed since, shortened by what the plan lets clocks drift; what is said about
-//! the time left must fit the same facts. When a lease ends at the latest is the finale's to ask.
+//! A successful grant or keepalive *renews* a lease as of the time at which the call began. The
+//! leader may expire the lease only after its TTL has passed since then, reduced by the plan's
+//! maximum clock drift. Reported remaining TTLs must be consistent with the same renewals. The
+//! final checks (`finale`) verify that leases do expire eventually.
 
 use super::LeaseRules;
 use crate::model::Model;
@@ -20,44 +21,45 @@ struct Life {
     granted: LogIndex,
     revoked: Option<LogIndex>,
     ttl_seconds: i64,
-    /// When it was ended because its leader thought that its time was over.
+    /// When the lease ended, if the leader expired it.
     expired_us: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     pub rules: LeaseRules,
-    /// The newest life of each id.
+    /// The latest lifetime of each lease ID.
     lives: BTreeMap<LeaseId, Life>,
-    /// Earlier ones: a grant that is asked for again may come after the lease's end.
+    /// Earlier lifetimes. A retried grant can reuse an ID after the lease has ended.
     past: Vec<(LeaseId, Life)>,
-    /// The begin of the newest call that was told the lease lives, and its TTL.
-    kept: BTreeMap<LeaseId, (u64, i64)>,
-    /// When the last calls were told so, and until when it may be trusted since; oldest first.
-    told: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
+    /// The start time in microseconds, and the TTL in seconds, of each lease's latest renewal.
+    latest_renewal: BTreeMap<LeaseId, (u64, i64)>,
+    /// Each lease's recent renewals, oldest first: when the response arrived, and until when it
+    /// guarantees the lease (both in microseconds).
+    renewals: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
 }
 
-/// Of so many keepalives of a lease it is remembered when they were told: a question about the
-/// time left that was asked before all of them is held to nothing.
-const TOLD_MAX: usize = 16;
+/// Maximum number of renewals remembered per lease. A TTL query that began before all of them is
+/// checked against no lower bound.
+const RENEWALS_MAX: usize = 16;
 
 impl Leases {
-    /// A TTL as the fastest clock allowed counts it.
+    /// Returns the true duration of a TTL on the fastest clock allowed.
     fn shortest_us(&self, ttl_seconds: i64) -> u64 {
         let ttl_us = u64::try_from(ttl_seconds).unwrap_or(0).saturating_mul(SECOND_US);
         let fastest = 1_000_000 + u128::from(self.rules.drift_ppm);
         (u128::from(ttl_us) * 1_000_000 / fastest) as u64
     }
 
-    /// Until when a client may trust that the lease lives; `None` if none was told so.
+    /// Returns the time until which a client may rely on the lease, or `None` if it has no renewal.
     fn trusted_until(&self, id: LeaseId) -> Option<u64> {
-        self.kept.get(&id).map(|(since, ttl)| since + self.shortest_us(*ttl))
+        self.latest_renewal.get(&id).map(|(since, ttl)| since + self.shortest_us(*ttl))
     }
 
-    /// A call that began then is told that the lease lives. If its leader has let it run out
-    /// meanwhile, that was too early: a leader that renews a lease whose end it has proposed already
-    /// promises what it cannot keep.
-    pub fn told_alive(
+    /// Records a successful grant or keepalive that began at `began_us`, and checks that the lease
+    /// did not expire within the promised TTL. That happens if a leader renews a lease whose expiry
+    /// it has already proposed.
+    pub fn record_renewal(
         &mut self,
         now_us: u64,
         id: LeaseId,
@@ -72,23 +74,23 @@ impl Leases {
             "lease {id} was told to live for {ttl_seconds} s since {began_us} us, and was ended by \
              its leader at {expired:?} us"
         );
-        let newer = self.kept.get(&id).is_none_or(|(since, _)| *since < began_us);
-        // An answer may come after the lease's end.
+        let newer = self.latest_renewal.get(&id).is_none_or(|(since, _)| *since < began_us);
+        // The response may arrive after the lease has ended.
         let lives = self.lives.get(&id).is_some_and(|life| life.revoked.is_none());
         if newer && lives {
-            self.kept.insert(id, (began_us, ttl_seconds));
-            let told = self.told.entry(id).or_default();
-            told.push_back((now_us, until));
-            if told.len() > TOLD_MAX {
-                told.pop_front();
+            self.latest_renewal.insert(id, (began_us, ttl_seconds));
+            let renewals = self.renewals.entry(id).or_default();
+            renewals.push_back((now_us, until));
+            if renewals.len() > RENEWALS_MAX {
+                renewals.pop_front();
             }
         }
         Ok(())
     }
 
-    /// No lease may be ended by its leader before its time has passed since the newest call that
-    /// was told it lives.
-    pub fn before_end(
+    /// Checks, before an expiry is applied, that each lease's TTL has passed since its latest
+    /// renewal.
+    pub fn check_expiry(
         &self,
         now_us: u64,
         group: GroupId,
@@ -100,22 +102,23 @@ impl Leases {
             return Ok(());
         };
         for id in ids.iter().filter(|_| leader.term == entry.term) {
-            let is_meant = model.is_meant(*id, Some(*leader));
-            if let (Some(until), true) = (self.trusted_until(*id), is_meant) {
+            let is_targeted = model.is_targeted(*id, Some(*leader));
+            if let (Some(until), true) = (self.trusted_until(*id), is_targeted) {
                 ensure!(
                     now_us >= until,
                     "lease-early",
                     "group {group} index {}: lease {id} ends at {now_us} us, a client was told \
                      that it lives, (since, TTL) {:?}",
                     entry.index,
-                    self.kept.get(id)
+                    self.latest_renewal.get(id)
                 );
             }
         }
         Ok(())
     }
 
-    /// `expired_us` is given when it was a leader that has ended them.
+    /// Records the leases that the entry at `index` granted or revoked, by comparing `before` with
+    /// `model`. `expired_us` is set if the entry is a leader's expiry.
     pub fn changed(
         &mut self,
         expired_us: Option<u64>,
@@ -135,13 +138,14 @@ impl Leases {
                 life.revoked = Some(index);
                 life.expired_us = expired_us;
             }
-            self.kept.remove(id);
-            self.told.remove(id);
+            self.latest_renewal.remove(id);
+            self.renewals.remove(id);
         }
     }
 
-    /// It is said to live, by a call that began when the log had been answered up to `floor`.
-    pub fn lives(&self, group: GroupId, id: LeaseId, floor: LogIndex) -> Checked {
+    /// Checks a response which says that the lease is alive. `floor` is the highest log index
+    /// acknowledged before the call began.
+    pub fn check_alive(&self, group: GroupId, id: LeaseId, floor: LogIndex) -> Checked {
         let life = self.lives.get(&id);
         ensure!(
             life.is_some_and(|l| l.revoked.is_none_or(|revoked| revoked > floor)),
@@ -152,8 +156,9 @@ impl Leases {
         Ok(())
     }
 
-    /// It is said to be gone. A leader may have let it expire already, its revoke on the way.
-    pub fn is_gone(&self, now_us: u64, group: GroupId, id: LeaseId, floor: LogIndex) -> Checked {
+    /// Checks a response which says that the lease is gone. The leader may already have expired the
+    /// lease while the revoke is still uncommitted.
+    pub fn check_gone(&self, now_us: u64, group: GroupId, id: LeaseId, floor: LogIndex) -> Checked {
         let life = self.lives.get(&id);
         let alive = life.is_some_and(|l| l.granted <= floor && l.revoked.is_none());
         let due = self.trusted_until(id).is_none_or(|until| until <= now_us);
@@ -165,12 +170,12 @@ impl Leases {
         Ok(())
     }
 
-    /// The time that is said to be left, to a call that began at `asked_us`. A keepalive that was
-    /// told after that may have come after the question.
-    pub fn time_left(
+    /// Checks the TTLs reported to a call that began at `began_us`. Keepalives acknowledged after
+    /// that time are ignored, because they may have been processed after the query.
+    pub fn check_time_left(
         &self,
         now_us: u64,
-        asked_us: u64,
+        began_us: u64,
         group: GroupId,
         id: LeaseId,
         granted_seconds: i64,
@@ -182,8 +187,8 @@ impl Leases {
             "lease-time",
             "group {group}: lease {id} is said to have {granted_seconds} s, granted were {ttl:?}"
         );
-        let told = self.told.get(&id).into_iter().flatten();
-        let known = told.filter(|(told_us, _)| *told_us <= asked_us).map(|(_, until)| *until);
+        let renewals = self.renewals.get(&id).into_iter().flatten();
+        let known = renewals.filter(|(acked_us, _)| *acked_us <= began_us).map(|(_, until)| *until);
         let left = known.max().map_or(0, |until| until.saturating_sub(now_us));
         let least = i64::try_from(left / SECOND_US).unwrap_or(i64::MAX);
         let most = granted_seconds + (self.rules.grace_us.div_ceil(SECOND_US)) as i64 + 1;
@@ -196,8 +201,8 @@ impl Leases {
         Ok(())
     }
 
-    /// A list as of `applied` has every lease that lived then, and no other.
-    pub fn listed(&self, group: GroupId, ids: &[LeaseId], applied: LogIndex) -> Checked {
+    /// Checks that `ids` are exactly the leases that existed at log index `applied`.
+    pub fn check_list(&self, group: GroupId, ids: &[LeaseId], applied: LogIndex) -> Checked {
         let lived = |life: &Life| {
             life.granted <= applied && life.revoked.is_none_or(|revoked| revoked > applied)
         };
@@ -213,7 +218,7 @@ impl Leases {
     }
 }
 
-/// Negative controls of the rules above.
+/// Checker self-tests for the lease invariants.
 pub(super) fn self_check() {
     use super::control::{at as index, log};
     use quorate::types::Term;
@@ -224,44 +229,44 @@ pub(super) fn self_check() {
     let mut leases = Leases { rules, ..Leases::default() };
     model.apply(&Command::LeaseGrant { id, ttl_seconds: 10 }, Term(1)).reply.expect("granted");
     leases.changed(None, index(1), &[], &model);
-    leases.told_alive(5 * SECOND_US + 1, id, 5 * SECOND_US, 10).expect("it lives");
+    leases.record_renewal(5 * SECOND_US + 1, id, 5 * SECOND_US, 10).expect("it lives");
     let leader = Some(LeaseLeader { term: Term(1), applied: index(1) });
     let end = Command::LeaseRevoke { ids: vec![id], leader };
     let at = |seconds: f64| (seconds * SECOND_US as f64) as u64;
-    // Its time is over, on a fast clock; or not yet.
-    control("lease-early", |spoilt| {
-        let seconds = if spoilt { 14.89 } else { 14.91 };
-        leases.before_end(at(seconds), g, &log(2), &end, &model)
+    // On a clock that runs 1 % fast, the lease expires at about 14.90 s.
+    control("lease-early", |corrupt| {
+        let seconds = if corrupt { 14.89 } else { 14.91 };
+        leases.check_expiry(at(seconds), g, &log(2), &end, &model)
     });
     let left = |seconds, granted, left| {
-        leases.time_left(at(seconds), 5 * SECOND_US + 1, g, id, granted, left)
+        leases.check_time_left(at(seconds), 5 * SECOND_US + 1, g, id, granted, left)
     };
-    // Nine seconds less one percent, rounded down; a new leader may give it a grace.
-    control("lease-time", |spoilt| left(6.0, 10, if spoilt { 6 } else { 8 }));
-    control("lease-time", |spoilt| left(6.0, 10, if spoilt { 13 } else { 12 }));
-    control("lease-time", |spoilt| left(6.0, if spoilt { 11 } else { 10 }, 8));
-    let asked_before = leases.time_left(at(6.0), 5 * SECOND_US, g, id, 10, 6);
-    asked_before.expect("it was asked before the lease was said to live");
-    control("lease-list", |spoilt| {
-        leases.listed(g, if spoilt { &[] } else { std::slice::from_ref(&id) }, index(1))
+    // Nine seconds remain, less 1 % and rounded down. A new leader may add a grace period.
+    control("lease-time", |corrupt| left(6.0, 10, if corrupt { 6 } else { 8 }));
+    control("lease-time", |corrupt| left(6.0, 10, if corrupt { 13 } else { 12 }));
+    control("lease-time", |corrupt| left(6.0, if corrupt { 11 } else { 10 }, 8));
+    let asked_before = leases.check_time_left(at(6.0), 5 * SECOND_US, g, id, 10, 6);
+    asked_before.expect("the query began before the renewal was acknowledged");
+    control("lease-list", |corrupt| {
+        leases.check_list(g, if corrupt { &[] } else { std::slice::from_ref(&id) }, index(1))
     });
-    control("lease-lost", |spoilt| {
-        leases.is_gone(at(if spoilt { 14.0 } else { 15.0 }), g, id, index(1))
+    control("lease-lost", |corrupt| {
+        leases.check_gone(at(if corrupt { 14.0 } else { 15.0 }), g, id, index(1))
     });
     let before = [id];
     leases.changed(Some(at(20.0)), index(3), &before, &Model::default());
     let leases = RefCell::new(leases);
-    // Renewed when it was on its way out, or before that.
-    control("lease-early", |spoilt| {
-        let began_us = at(if spoilt { 11.0 } else { 9.0 });
-        leases.borrow_mut().told_alive(at(21.0), id, began_us, 10)
+    // The lease expired at 20 s, which breaks the promise of a renewal at 11 s but not at 9 s.
+    control("lease-early", |corrupt| {
+        let began_us = at(if corrupt { 11.0 } else { 9.0 });
+        leases.borrow_mut().record_renewal(at(21.0), id, began_us, 10)
     });
     let leases = leases.into_inner();
-    let behind = |spoilt| index(if spoilt { 3 } else { 2 });
-    control("lease-undead", |spoilt| leases.lives(g, id, behind(spoilt)));
-    control("lease-list", |spoilt| leases.listed(g, &[id], behind(spoilt)));
-    // A list may be older than the lease's next life.
+    let behind = |corrupt| index(if corrupt { 3 } else { 2 });
+    control("lease-undead", |corrupt| leases.check_alive(g, id, behind(corrupt)));
+    control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));
+    // A list may be read at an index before the lease ID was granted again.
     let mut leases = leases;
     leases.changed(None, index(4), &[], &model);
-    control("lease-list", |spoilt| leases.listed(g, &[id], behind(spoilt)));
+    control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));
 }

@@ -1,11 +1,12 @@
-//! The clients' side of the story, judged as it is written.
+//! Checks the history of client calls for linearizability as it is recorded, using the committed
+//! Raft log as the witness order.
 //!
-//! Linearizability with the log as witness. Every committed command is folded, in log order,
-//! through the reference model; a reply must be the model's at the command's own position, and
-//! positions must respect real time: after everything that had been answered before the call
-//! began. A linearizable read carries a revision, which must not lie before anything answered
-//! before the call, and its content must be the model's at that revision. A call without an answer
-//! may or may not have happened, and the log says which; one that was refused must not be in it.
+//! Every committed command is applied to the reference model in log order. A reply must equal the
+//! model's reply at the command's index, and that index must respect real time: it must be after
+//! everything that was acknowledged before the call began. A linearizable read's revision must be
+//! no older than anything acknowledged before the call, and its content must match the model at
+//! that revision. An unanswered call may or may not have taken effect, and the log shows which. A
+//! definitely rejected call must not be in the log.
 
 mod answers;
 mod control;
@@ -32,10 +33,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub type CallId = u64;
-/// A lease, its TTL and its keys.
+/// A lease's ID, TTL in seconds and keys.
 pub type LeaseRow = (LeaseId, i64, Vec<Bytes>);
 
-/// What a client asks.
+/// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     Write(Command),
@@ -43,7 +44,8 @@ pub enum Call {
     ReadTxn(TxnRequest),
     KeepAlive(LeaseId),
     LeaseTtl(LeaseId),
-    /// Every lease with its keys. Not an RPC of its own: LeaseLeases and TimeToLive in one.
+    /// Lists every lease with its keys. This is not a real RPC; it combines LeaseLeases and
+    /// LeaseTimeToLive.
     Leases,
 }
 
@@ -61,10 +63,10 @@ impl Call {
     }
 }
 
-/// What a client is told.
+/// The response that a client receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// `index` is where in the log the command was applied.
+    /// The result of a write. `index` is the Raft log index at which the command was applied.
     Wrote {
         reply: Result<Reply, ApiError>,
         revision: i64,
@@ -87,18 +89,19 @@ pub enum Answer {
     },
     Leases {
         leases: Vec<LeaseRow>,
-        /// The applied index of the state they were read from.
+        /// The applied index of the state from which the leases were read.
         applied: LogIndex,
     },
-    /// Answered with an error that says nothing about the state machine. `never` promises that
-    /// the command has not happened and will not.
+    /// An error response, which carries no revision or index. `never` guarantees that the command
+    /// was not applied and never will be.
     Failed {
         error: ApiError,
         never: bool,
     },
 }
 
-/// What had been answered before a call began.
+/// The highest log index, revision and compact revision acknowledged so far. These are lower bounds
+/// for any call that begins later.
 #[derive(Clone, Copy, Debug, Default)]
 struct Floor {
     index: LogIndex,
@@ -112,19 +115,20 @@ struct Open {
     call: Call,
     started_us: u64,
     floor: Floor,
-    /// On whose behalf the member that took it goes on.
+    /// The user that the receiving member resolved the call's credentials to.
     caller: Option<Caller>,
 }
 
-/// A command of the log and what it did there.
+/// A committed command with its caller and its outcome in the model.
 #[derive(Clone, Debug)]
-struct Done {
+struct Applied {
     caller: Option<Caller>,
     command: Command,
     outcome: Outcome,
 }
 
-/// How far clocks may be off, and how much longer a new leader may let leases live.
+/// Timing tolerances for leases: the maximum clock drift, and the extra time that a new leader may
+/// add to a lease.
 #[derive(Clone, Copy, Debug, Default)]
 struct LeaseRules {
     pub drift_ppm: u64,
@@ -135,19 +139,19 @@ struct LeaseRules {
 struct Keyspace {
     model: Model,
     next: LogIndex,
-    positions: BTreeMap<LogIndex, Done>,
-    /// Users and roles after each command that may have changed them.
+    positions: BTreeMap<LogIndex, Applied>,
+    /// The auth state after each successful auth command, by log index.
     users: BTreeMap<LogIndex, Arc<Users>>,
     requests: BTreeMap<RequestId, LogIndex>,
-    /// Positions that a client's answer has named.
+    /// Log indexes that have already been matched to a response.
     claimed: BTreeSet<LogIndex>,
-    /// Values of puts that were refused for good. Values are unique.
+    /// Values of puts that were definitely rejected. Each value identifies one put.
     refused: BTreeSet<Bytes>,
-    /// Values of puts in the log.
+    /// Values of committed puts.
     done: BTreeSet<Bytes>,
     floor: Floor,
     leases: leases::Leases,
-    /// Alarms that were ever raised.
+    /// Alarm kinds that have ever been raised.
     alarmed: BTreeSet<AlarmKind>,
 }
 
@@ -159,21 +163,25 @@ pub struct History {
     pub acked_writes: u64,
     pub acked_reads: u64,
     pub failed: u64,
-    /// Calls answered since the switch was thrown that had begun after it. See `quorum_lost`.
+    /// When the quorum was lost, if it is still lost. Calls that begin later must not succeed; see
+    /// `quorum_lost`.
     silence_since_us: Option<u64>,
-    /// The groups that must be silent; all of them if none are named.
+    /// The groups that have lost their quorum. An empty set means all groups.
     silent: BTreeSet<GroupId>,
-    /// Seeds with a quota may refuse writes for space before any alarm is in the log.
+    /// Whether the seed has a quota, which may reject writes with NOSPACE before any alarm is
+    /// committed.
     pub quota: bool,
-    /// A disk has been full: its member may refuse any write for space, with or without an alarm.
+    /// Whether any disk has been full. Its member may then reject any write for lack of space, with
+    /// or without an alarm.
     pub full_disk: bool,
-    /// For the search for an order, in seeds that get one.
+    /// The input for the black-box linearizability checker, in seeds that run it.
     record: Option<Record>,
     grace_us: u64,
 }
 
 impl History {
-    /// `drift_ppm` bounds how much faster than true time a member's clock goes.
+    /// Creates the history for groups `1..=groups`. `drift_ppm` bounds how much faster than true
+    /// time a member's clock runs.
     pub fn new(groups: u64, drift_ppm: u64) -> History {
         let mut history = History::default();
         for g in 1..=groups {
@@ -182,7 +190,7 @@ impl History {
         history
     }
 
-    /// A group is born.
+    /// Starts tracking a newly created group.
     pub fn found(&mut self, group: GroupId, drift_ppm: u64) {
         let floor = Floor { revision: 1, compacted: -1, ..Floor::default() };
         let mut keyspace = Keyspace { next: BOOT_INDEX, floor, ..Keyspace::default() };
@@ -190,7 +198,7 @@ impl History {
         self.groups.insert(group, keyspace);
     }
 
-    /// The group goes on from a state that is older than its log.
+    /// Makes the group start from `model`, a state that predates its Raft log.
     pub fn inherit(&mut self, group: GroupId, model: Model) {
         let keyspace = self.groups.get_mut(&group).expect("a known group");
         keyspace.leases.changed(None, LogIndex::ZERO, &[], &model);
@@ -198,20 +206,22 @@ impl History {
         keyspace.floor =
             Floor { revision: model.revision(), compacted: model.compacted(), ..keyspace.floor };
         keyspace.model = model;
-        // What happened before was seen by nobody who is still there.
+        // The black-box checker assumes an empty initial state, and no current client saw the
+        // earlier calls.
         self.record = None;
     }
 
-    /// How much longer than its TTL a new leader may let a lease live.
+    /// Sets how much longer than its TTL a new leader may let a lease live.
     pub fn lease_grace(&mut self, grace_us: u64) {
         self.grace_us = grace_us;
         self.groups.values_mut().for_each(|keyspace| keyspace.leases.rules.grace_us = grace_us);
     }
-    /// From now on everything that clients see is kept for `black_box`.
+    /// Starts recording all calls and responses for `black_box`.
     pub fn keep_record(&mut self) {
         self.record = Some(Record::default());
     }
-    /// What clients saw, judged without the log; nothing when nothing was kept.
+    /// Runs the black-box linearizability checker, which does not use the Raft log. Returns an
+    /// empty result if nothing was recorded.
     pub fn black_box(&self) -> Result<Verdict, Violation> {
         self.record.as_ref().map_or(Ok(Verdict::default()), Record::judge)
     }
@@ -223,11 +233,12 @@ impl History {
         self.acked_writes + self.acked_reads
     }
 
-    /// From now on no call that begins may be answered, serializable reads excepted.
+    /// Marks the quorum of every group as lost. Calls that begin after `now_us` must not succeed,
+    /// except for serializable reads.
     pub fn quorum_lost(&mut self, now_us: u64) {
         self.quorum_lost_in(now_us, BTreeSet::new());
     }
-    /// The same of these groups only.
+    /// Like `quorum_lost`, but only for the groups in `silent`.
     pub fn quorum_lost_in(&mut self, now_us: u64, silent: BTreeSet<GroupId>) {
         self.silence_since_us = Some(now_us);
         self.silent = silent;
@@ -247,13 +258,14 @@ impl History {
         self.next_call
     }
 
-    /// The client has given up: whatever comes later is not heard.
+    /// Records that the client gave up on the call. A later response is ignored.
     pub fn abandon(&mut self, call: CallId) {
         self.open.remove(&call);
         self.failed += 1;
     }
 
-    /// A committed entry, in order, seen for the first time.
+    /// Checks a newly committed entry and applies it to the model. Entries must arrive in order,
+    /// once each.
     pub fn commit(
         &mut self,
         now_us: u64,
@@ -297,7 +309,7 @@ impl History {
             );
             keyspace.done.insert(value.clone());
         }
-        keyspace.leases.before_end(now_us, group, entry, &command, &keyspace.model)?;
+        keyspace.leases.check_expiry(now_us, group, entry, &command, &keyspace.model)?;
         let leases = matches!(command, Command::LeaseGrant { .. } | Command::LeaseRevoke { .. });
         let before = if leases { keyspace.model.lease_ids() } else { Vec::new() };
         let is_expiry = matches!(command, Command::LeaseRevoke { leader: Some(_), .. });
@@ -313,14 +325,16 @@ impl History {
         if let (Command::Auth(_), Ok(_)) = (&command, &outcome.reply) {
             keyspace.users.insert(entry.index, Arc::new(keyspace.model.users().clone()));
         }
-        keyspace.positions.insert(entry.index, Done { caller, command, outcome });
+        keyspace.positions.insert(entry.index, Applied { caller, command, outcome });
         Ok(())
     }
 
-    /// For an answer that does not say where in the log its command is: the first place after all
-    /// that had been answered before the call where it is, with an outcome that fits, and that no
-    /// other answer has taken. If there is none: what the command did where it is.
-    pub fn place(
+    /// Finds the log index of a write whose response does not include one.
+    ///
+    /// Returns the first unclaimed entry after the call's `Floor` that has the same command and an
+    /// outcome for which `fits` is true. If there is none, the error lists the entries that match
+    /// in all but the outcome.
+    pub fn find_index(
         &self,
         call: CallId,
         fits: impl Fn(&Outcome) -> bool,
@@ -329,12 +343,12 @@ impl History {
         let (Call::Write(sent), Some(keyspace)) = (&open.call, self.groups.get(&open.group)) else {
             return Err(Vec::new());
         };
-        let behind = keyspace.positions.range(open.floor.index.next()..);
-        let places = behind.filter(|(index, there)| {
-            same_command(sent, &there.command) && !keyspace.claimed.contains(index)
+        let later = keyspace.positions.range(open.floor.index.next()..);
+        let places = later.filter(|(index, logged)| {
+            same_command(sent, &logged.command) && !keyspace.claimed.contains(index)
         });
         let mut near = Vec::new();
-        for (index, Done { outcome, .. }) in places {
+        for (index, Applied { outcome, .. }) in places {
             if fits(outcome) {
                 return Ok((*index, outcome.clone()));
             }
@@ -343,7 +357,7 @@ impl History {
         Err(near)
     }
 
-    /// A call ends with an answer that its client hears.
+    /// Completes a call and checks the response that its client received.
     pub fn end(&mut self, now_us: u64, call: CallId, answer: Answer) -> Checked {
         let Some(open) = self.open.remove(&call) else { return Ok(()) };
         if let Some(record) = &mut self.record {
@@ -376,7 +390,7 @@ impl History {
     }
 }
 
-/// What identifies a put: clients never write a value twice.
+/// Returns the value that identifies a put. Clients never write the same value twice.
 fn unique_value(command: &Command) -> Option<&Bytes> {
     match command {
         Command::Put(put) if !put.value.is_empty() => Some(&put.value),

@@ -1,10 +1,10 @@
-//! What users and roles permit, judged at the place in the log that a member answers from.
+//! Checks auth decisions against the model, at the log index that the member answers from.
 //!
-//! A command is judged at its own index, with the rest of its answer (`answers`). What members
-//! decide from the state they have applied (reads, keepalives, watches, what only root may ask) is
-//! held against the model's users at that applied index: a member that lags may still let through
-//! what has been forbidden since, as in etcd, and never anything else. Besides, and whatever was
-//! decided: no pair leaves for somebody who may not read its key.
+//! A command is checked at its own index, together with the rest of its response (in `answers`).
+//! Decisions that a member makes from its applied state (reads, keepalives, watches, root-only
+//! RPCs) are compared with the model's auth state at that applied index. As in etcd, a lagging
+//! member may still allow something that has since been forbidden, but nothing else. Independently
+//! of those decisions, no response may contain a key that its caller may not read.
 
 use super::{Answer, CallId, History, Keyspace};
 use crate::model::{Users, Verdict, Wish};
@@ -17,25 +17,25 @@ use quorate::types::reply::{Reply, ReplyOp, TxnReply};
 use quorate::types::{ApiError, GroupId, KeyRange, LeaseId, LogIndex};
 use std::sync::Arc;
 
-/// What a member has to look at before it goes on.
+/// The permission that a member must check before it serves a request.
 #[derive(Clone, Debug)]
 pub enum Demand {
-    /// Nothing: the log will say.
+    /// No check; permissions are checked when the command is applied.
     Nothing,
-    /// That there is somebody.
+    /// The request must name a user.
     Known,
-    /// That it is root.
+    /// The user must have the root role.
     Root,
     Read(KeyRange),
     ReadTxn(TxnRequest),
-    /// Somebody, who may do this with every key on the lease.
+    /// The user must have this access to every key attached to the lease.
     Lease(LeaseId, Wish),
-    /// The same of all leases.
+    /// The user must have read access to the keys of all leases.
     Leases,
 }
 
 impl Keyspace {
-    /// Users and roles after an index.
+    /// Returns the auth state after the entry at `index`.
     fn users_at(&self, index: LogIndex) -> Arc<Users> {
         let newest = self.users.range(..=index).next_back();
         newest.map_or_else(Arc::default, |(_, users)| users.clone())
@@ -51,16 +51,16 @@ impl Keyspace {
         if !users.is_enabled() {
             return Ok(());
         }
-        let on = |id| self.model.lease_keys_at(id, self.revision_at(applied));
+        let keys_of = |id| self.model.lease_keys_at(id, self.revision_at(applied));
         match demand {
             Demand::Nothing => Ok(()),
             Demand::Known => users.known(caller),
             Demand::Root => users.admin(caller),
             Demand::Read(range) => users.range(caller, Wish::Read, range),
-            Demand::ReadTxn(txn) => users.txn(caller, txn, &on),
-            Demand::Lease(id, wish) => {
+            Demand::ReadTxn(txn) => users.txn(caller, txn, &keys_of),
+            Demand::Lease(id, access) => {
                 users.known(caller)?;
-                users.keys(caller, *wish, &on(*id))
+                users.keys(caller, *access, &keys_of(*id))
             }
             Demand::Leases => {
                 users.known(caller)?;
@@ -69,8 +69,9 @@ impl Keyspace {
         }
     }
 
-    /// A command's answer shows pairs; users and roles are those before it.
-    pub(super) fn told_by_right(
+    /// Checks that `caller` may read every key in a write's reply, under the auth state just before
+    /// `index`.
+    pub(super) fn check_reply_readable(
         &self,
         group: GroupId,
         caller: Option<&Caller>,
@@ -114,7 +115,7 @@ impl Keyspace {
     }
 }
 
-/// The keys that a txn's answer shows.
+/// Appends the keys that a txn's reply reveals to `keys`.
 fn shown(txn: &TxnReply, keys: &mut Vec<Bytes>) {
     for reply in &txn.replies {
         match reply {
@@ -132,14 +133,15 @@ fn shown(txn: &TxnReply, keys: &mut Vec<Bytes>) {
 }
 
 impl History {
-    /// The member that has taken a call goes on with it on somebody's behalf.
+    /// Records the user that the receiving member resolved the call's credentials to.
     pub fn asked_by(&mut self, call: CallId, caller: Option<Caller>) {
         if let Some(open) = self.open.get_mut(&call) {
             open.caller = caller;
         }
     }
 
-    /// A member that has applied the log up to there lets somebody go on, or does not.
+    /// Checks a member's permission decision against the model's decision at the member's applied
+    /// index.
     pub fn permitted(
         &self,
         group: GroupId,
@@ -160,8 +162,8 @@ impl History {
         Ok(())
     }
 
-    /// A read is served, or refused, from the state after `applied`. What is not serializable
-    /// knows everything that was answered before: what was forbidden then is forbidden.
+    /// Checks the applied index from which a read is served or rejected. A linearizable read must
+    /// reflect every earlier acknowledged change, including revoked permissions.
     pub fn read_from(&self, call: CallId, applied: LogIndex) -> Checked {
         let Some(open) = self.open.get(&call) else { return Ok(()) };
         ensure!(
@@ -175,7 +177,7 @@ impl History {
         Ok(())
     }
 
-    /// What a read shows.
+    /// Checks that `caller` may read every key that a read's response reveals.
     pub fn shown(
         &self,
         group: GroupId,
@@ -197,7 +199,8 @@ impl History {
         keyspace.readable(group, caller, applied, &keys, on_leases)
     }
 
-    /// A member that has followed the log up to there takes a token for somebody's.
+    /// Checks that `token`, which a member accepted for `user` at log index `at`, is valid in the
+    /// model.
     pub fn token_stands(&self, group: GroupId, at: LogIndex, token: &str, user: &str) -> Checked {
         let Some(keyspace) = self.groups.get(&group) else { return Ok(()) };
         let users = keyspace.users_at(at);
@@ -211,7 +214,7 @@ impl History {
     }
 }
 
-/// Negative controls.
+/// Checker self-tests for the auth invariants.
 pub(super) fn self_check() {
     use super::Call;
     use super::control::{at, log, proposal};
@@ -234,9 +237,9 @@ pub(super) fn self_check() {
         let (key, value) = (Bytes::from_static(b"b"), Bytes::from_static(value.as_bytes()));
         Command::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() })
     };
-    // Root, and somebody who may write `b` and read `c`; then users count, with revision 9 and
-    // one token; `b` was there before.
-    let story = || -> Result<History, Violation> {
+    // Creates root, and bob who may write `b` and read `c`. Then writes `b`, enables auth at auth
+    // revision 9, and issues one token.
+    let scenario = || -> Result<History, Violation> {
         let mut h = History::new(1, 0);
         let hash = Some(Bytes::from_static(b"hash"));
         let grant = |kind, key: &str| AuthCommand::RoleGrantPermission {
@@ -263,44 +266,44 @@ pub(super) fn self_check() {
         Ok(h)
     };
     let now = at(11);
-    assert_eq!(story().expect("a good story").model(G).users().revision(), 9);
-    control("wrong-caller", |spoilt| {
-        let mut h = story()?;
+    assert_eq!(scenario().expect("the scenario is valid").model(G).users().revision(), 9);
+    control("wrong-caller", |corrupt| {
+        let mut h = scenario()?;
         let call = h.begin(20, G, Call::Write(put("root's")));
         h.asked_by(call, Some(by(ROOT, 9)));
-        // Root's either way, and asked under another revision.
-        let there = by(ROOT, if spoilt { 10 } else { 9 });
-        let index = commit(&mut h, Some(there), put("root's"))?;
+        // The caller is root in both cases; the bad case commits with a different auth revision.
+        let logged = by(ROOT, if corrupt { 10 } else { 9 });
+        let index = commit(&mut h, Some(logged), put("root's"))?;
         let prev_kv = h.model(G).range_at(&read("b"), 2).kvs.pop();
         let reply = Ok(Reply::Put(PutReply { prev_kv }));
         h.end(21, call, Answer::Wrote { reply, revision: 3, index })
     });
-    control("wrong-permission", |spoilt| {
+    control("wrong-permission", |corrupt| {
         let denied = Err(ApiError::PermissionDenied);
-        let verdict = if spoilt { Ok(()) } else { denied };
+        let verdict = if corrupt { Ok(()) } else { denied };
         let demand = Demand::Read(KeyRange::single("b"));
-        story()?.permitted(G, now, Some(&by("bob", 9)), &demand, &verdict)
+        scenario()?.permitted(G, now, Some(&by("bob", 9)), &demand, &verdict)
     });
-    control("wrong-permission", |spoilt| {
-        // Before its users changed last: a member that lags may not know.
-        let verdict = if spoilt { Err(ApiError::AuthOldRevision) } else { Ok(()) };
+    control("wrong-permission", |corrupt| {
+        // A lagging member has not yet applied the entry that enables auth.
+        let verdict = if corrupt { Err(ApiError::AuthOldRevision) } else { Ok(()) };
         let demand = Demand::Read(KeyRange::single("c"));
-        story()?.permitted(G, at(9), Some(&by("bob", 8)), &demand, &verdict)
+        scenario()?.permitted(G, at(9), Some(&by("bob", 8)), &demand, &verdict)
     });
-    control("read-without-right", |spoilt| {
-        let h = story()?;
+    control("read-without-right", |corrupt| {
+        let h = scenario()?;
         let reply = h.model(G).range_at(&read("b"), 2);
-        let caller = by(if spoilt { "bob" } else { ROOT }, 9);
+        let caller = by(if corrupt { "bob" } else { ROOT }, 9);
         h.shown(G, now, Some(&caller), &Answer::Range { reply, revision: 2 })
     });
-    control("read-without-right", |spoilt| {
-        // Bob writes `b`, and is told what was there.
-        let mut h = story()?;
+    control("read-without-right", |corrupt| {
+        // Bob may write `b` but not read it, so he must not receive `prev_kv`.
+        let mut h = scenario()?;
         let call = h.begin(20, G, Call::Write(put("bob's")));
         h.asked_by(call, Some(by("bob", 9)));
         let index = commit(&mut h, Some(by("bob", 9)), put("bob's"))?;
         let prev_kv = h.model(G).range_at(&read("b"), 2).kvs.pop();
-        let answer = match spoilt {
+        let answer = match corrupt {
             true => {
                 Answer::Wrote { reply: Ok(Reply::Put(PutReply { prev_kv })), revision: 3, index }
             }
@@ -308,22 +311,22 @@ pub(super) fn self_check() {
         };
         h.end(21, call, answer)
     });
-    control("linearizable-read", |spoilt| {
-        let mut h = story()?;
+    control("linearizable-read", |corrupt| {
+        let mut h = scenario()?;
         let disable = Command::Auth(AuthCommand::Disable);
         let call = h.begin(20, G, Call::Write(disable.clone()));
         h.asked_by(call, Some(by(ROOT, 9)));
         let index = commit(&mut h, Some(by(ROOT, 9)), disable)?;
         h.end(21, call, Answer::Wrote { reply: Ok(Reply::Auth), revision: 2, index })?;
         let call = h.begin(22, G, Call::Range(read("b")));
-        h.read_from(call, if spoilt { now } else { index })
+        h.read_from(call, if corrupt { now } else { index })
     });
-    control("token-undead", |spoilt| {
-        let mut h = story()?;
+    control("token-undead", |corrupt| {
+        let mut h = scenario()?;
         let gone = AuthCommand::UserDelete { user: name("bob") };
         let index = commit(&mut h, Some(by(ROOT, 9)), Command::Auth(gone))?;
         let token = format!("t.{}", now.0);
-        h.token_stands(G, if spoilt { index } else { now }, &token, "bob")
+        h.token_stands(G, if corrupt { index } else { now }, &token, "bob")
     });
 
     fn read(key: &'static str) -> RangeRequest {
