@@ -1,8 +1,8 @@
-//! Clients that keep leases and leave it late: a keepalive comes about when the lease would end.
+//! Keepers: clients that send each keepalive at about the time when the lease would expire.
 //!
-//! What may go wrong with a lease goes wrong there: a keepalive that crosses the revoke, a leader
-//! that ends what its successor has renewed, a successor that has not heard of a renewal. So a
-//! keeper has a few short leases, lets some run out, and asks again at once when it got no answer.
+//! Lease bugs appear at that moment: a keepalive races with the revoke, an old leader expires a
+//! lease that its successor has renewed, or a new leader has missed a renewal. A keeper therefore
+//! holds a few short leases, lets some expire, and retries immediately if it gets no response.
 
 use super::{Client, LEASES_EACH};
 use crate::history::{Answer, Call};
@@ -10,16 +10,16 @@ use crate::plan::{MS, Plan, SECOND};
 use quorate::types::reply::Reply;
 use quorate::types::{Command, GroupId, LeaseId};
 
-/// Leases of one keeper at a time.
+/// Maximum number of leases that a keeper holds at a time.
 const LEASES_MAX: usize = 4;
-/// A leader looks for leases that are over this often; a keepalive that is aimed at the end of one
-/// may come anywhere in between.
+/// Interval at which a leader scans for expired leases. A keepalive aimed at an expiry may be sent
+/// anywhere within that interval.
 const SCAN_US: u64 = 500 * MS;
 
 #[derive(Clone, Debug)]
 struct Kept {
     id: LeaseId,
-    /// When to keep it alive next.
+    /// When to send the next keepalive.
     due_us: u64,
 }
 
@@ -37,14 +37,14 @@ impl Client {
         client
     }
 
-    /// Until its next call.
+    /// Returns the pause until the client's next call.
     pub fn pause_us(&mut self, plan: &Plan, now_us: u64) -> u64 {
         let Some(keeper) = &self.keeper else { return self.think_us(plan) };
         let next = keeper.leases.iter().map(|kept| kept.due_us).min();
-        let room = keeper.leases.len() < LEASES_MAX;
+        let wants_more = keeper.leases.len() < LEASES_MAX;
         let due = next.map_or(0, |at| at.saturating_sub(now_us));
         let soon = 1 + self.rng.below(2 * plan.think_us);
-        if room { due.min(soon + SECOND / 5) } else { due }.max(self.rng.between(1, 5 * MS))
+        if wants_more { due.min(soon + SECOND / 5) } else { due }.max(self.rng.between(1, 5 * MS))
     }
 
     pub(super) fn keeper_call(&mut self, groups: &[GroupId]) -> Option<(GroupId, Call)> {
@@ -65,10 +65,11 @@ impl Client {
         Some((keeper.group, call))
     }
 
-    /// A lease that lives is aimed at again; one that is gone is forgotten.
+    /// Schedules the next keepalive for a live lease near its expiry, or forgets a lease that is
+    /// gone.
     pub(super) fn keeper_answered(&mut self, began_us: u64, call: &Call, answer: &Answer) {
         let (keeps, late) = (self.rng.chance(2, 3), self.rng.chance(2, 3));
-        let (before, behind) = (self.rng.below(SCAN_US), self.rng.below(SCAN_US + 100 * MS));
+        let (before, after) = (self.rng.below(SCAN_US), self.rng.below(SCAN_US + 100 * MS));
         let Some(keeper) = &mut self.keeper else { return };
         let (id, ttl_seconds) = match (call, answer) {
             (_, Answer::Wrote { reply: Ok(Reply::LeaseGrant { id, ttl_seconds }), .. }) => {
@@ -85,7 +86,7 @@ impl Client {
             && ttl > 0
         {
             let end_us = began_us + ttl * SECOND;
-            let due_us = if late { end_us + behind } else { end_us.saturating_sub(before) };
+            let due_us = if late { end_us + after } else { end_us.saturating_sub(before) };
             keeper.leases.push(Kept { id, due_us });
         }
     }

@@ -1,9 +1,9 @@
-//! The clients: who asks what next.
+//! Simulated clients, which generate the requests.
 //!
-//! Each client has one call open at a time, or several in seeds that pipeline, its own stream of decisions and its own unique
-//! values. It stays with one member until a call fails and then tries another. Most of the load
-//! goes to a few hot keys, so that calls really race; some of it is spread over a larger space,
-//! which the final sweep reads back.
+//! Each client has one outstanding call, or several in seeds that use pipelining. It has its own
+//! random stream and writes unique values. It uses one member until a call fails, and then tries
+//! another. Most requests go to a few hot keys, so that calls race. The rest are spread over a
+//! larger set of cold keys, which the final checks read back.
 
 mod keepers;
 mod people;
@@ -17,7 +17,7 @@ use crate::plan::{OpKind, Plan};
 use crate::seed;
 use bytes::Bytes;
 use keepers::Keeper;
-use people::{Papers, Person};
+use people::{AuthState, Identity};
 use programs::{PROGRAM_LEASES, Running};
 use quorate::types::auth::{AuthCommand, Permission, PermissionKind};
 use quorate::types::command::{
@@ -30,24 +30,24 @@ use quorate::types::{Command, GroupId, KeyRange, LeaseId, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What one client remembers of a group.
+/// What a client remembers about one group.
 #[derive(Clone, Debug, Default)]
 struct Memory {
-    /// Newest header revision seen.
+    /// Highest header revision seen.
     revision: i64,
     /// Last mod_revision seen per key.
     seen: BTreeMap<Bytes, i64>,
     leases: Vec<LeaseId>,
 }
 
-/// Where the numbers of the calls after the disturbances begin.
+/// Offset added to the numbers of calls made after fault injection has ended.
 const LATE_CALLS: u64 = 1_000_000;
-/// Each client's leases have numbers in a range of its own.
+/// Size of each client's own range of lease IDs.
 const LEASES_EACH: u64 = 10_000_000;
-/// Leases that a client remembers of a group.
+/// Maximum number of leases that a client remembers per group.
 const LEASES_MAX: usize = 8;
 
-/// A call without an answer so far.
+/// An outstanding call.
 #[derive(Clone, Debug)]
 pub struct Open {
     pub group: GroupId,
@@ -63,24 +63,24 @@ pub struct Client {
     calls: u64,
     late_calls: u64,
     rng: Prng,
-    /// The newest call's number, and how many values it has used: both are in the values' names,
-    /// so that no value is written twice and none depends on the calls before.
+    /// The number of the current call (`nth`), and the count of values generated for it (`values`).
+    /// Both appear in the values, so that each value is unique and independent of earlier calls.
     nth: u64,
     values: u64,
     memory: BTreeMap<GroupId, Memory>,
-    /// The calls that are open, and where they went.
+    /// The outstanding calls, and where each was sent.
     pub open: BTreeMap<CallId, Open>,
-    /// It asks on when one of them ends.
+    /// Whether the pipeline is full, so that the next call waits for an outstanding call to end.
     pub waits: bool,
-    /// A call to be made once more.
-    again: Option<(GroupId, Call)>,
-    /// A call that groups after this one are still to be asked.
-    round: Option<(GroupId, Call)>,
+    /// A failed call to retry.
+    retry: Option<(GroupId, Call)>,
+    /// With `Plan::in_step`: the last call and its group, to be repeated in each later group.
+    fan_out: Option<(GroupId, Call)>,
     running: Option<Running>,
     keeper: Option<Keeper>,
-    /// Who it is, where users count.
-    person: Option<Person>,
-    papers: BTreeMap<GroupId, Papers>,
+    /// The client's identity, in seeds that enable auth.
+    identity: Option<Identity>,
+    auth_state: BTreeMap<GroupId, AuthState>,
 }
 
 impl Client {
@@ -100,42 +100,45 @@ impl Client {
             memory: BTreeMap::new(),
             open: BTreeMap::new(),
             waits: false,
-            again: None,
-            round: None,
+            retry: None,
+            fan_out: None,
             running: None,
             keeper: None,
-            person: plan.auth.on.then(|| Person::new(plan, id)),
-            papers: BTreeMap::new(),
+            identity: plan.auth.on.then(|| Identity::new(plan, id)),
+            auth_state: BTreeMap::new(),
         }
     }
 
-    /// Goes on to the next call: what it is and what follows from it is drawn from a place of its
-    /// own, or from the number that a tape states. Calls after the disturbances count apart.
-    pub fn turn(&mut self, told: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
+    /// Advances to the next call, and returns its number and random seed.
+    ///
+    /// Each call reseeds the generator, either from the call's number or from the `(number, seed)`
+    /// pair in `replayed`, which comes from a tape. Calls made after fault injection has ended
+    /// (`acting` is false) are numbered separately.
+    pub fn turn(&mut self, replayed: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
         let place = if acting { &mut self.calls } else { &mut self.late_calls };
         *place += 1;
         let place = if acting { *place } else { *place + LATE_CALLS };
-        let (nth, word) = told.unwrap_or_else(|| (place, seed::at(self.key, place)));
+        let (nth, word) = replayed.unwrap_or_else(|| (place, seed::at(self.key, place)));
         self.rng = Prng::new(word);
         (self.nth, self.values) = (nth, 0);
         (nth, word)
     }
 
-    /// Whether the client still waits for the answer.
+    /// Returns whether the client is still waiting for the response to `call`.
     pub fn waits_for(&self, call: CallId) -> bool {
         self.open.contains_key(&call)
     }
 
-    /// Waits a moment between two calls.
+    /// Returns a random pause between two calls.
     pub fn think_us(&mut self, plan: &Plan) -> u64 {
-        // Now and then somebody goes away for a while and comes back with what it knew.
+        // An occasional long pause lets the client return with stale knowledge.
         if self.rng.chance(1, 300) {
             return 3 * crate::plan::SECOND;
         }
         1 + self.rng.below(2 * plan.think_us)
     }
 
-    /// Tries another member.
+    /// Switches to another member, chosen at random from `known`.
     pub fn move_on(&mut self, known: &[usize]) {
         let others: Vec<usize> = known.iter().copied().filter(|m| *m != self.member).collect();
         if !others.is_empty() {
@@ -143,29 +146,31 @@ impl Client {
         }
     }
 
-    /// The newest header revision that was seen of a group.
+    /// Returns the highest header revision that the client has seen in `group`.
     fn newest(&self, group: GroupId) -> i64 {
         self.memory.get(&group).map_or(0, |memory| memory.revision)
     }
 
-    /// The next call and the group it goes to, unless that is told.
+    /// Generates the next call and its group. `replayed` is the group that a tape specifies, if
+    /// any.
     pub fn next_call(
         &mut self,
         plan: &Plan,
         groups: &[GroupId],
-        told: Option<GroupId>,
+        replayed: Option<GroupId>,
     ) -> (GroupId, Call) {
         if let Some(call) = self.keeper_call(groups) {
             return call;
         }
         let drawn = groups[self.rng.below(groups.len() as u64) as usize];
-        // A round begins with the first.
+        // A call that is repeated in every group starts with the first group.
         let drawn = if plan.in_step { groups[0] } else { drawn };
-        // By what is drawn, told or not: a call that came of something else names another group.
-        if let Some(call) = self.people_call(plan, drawn) {
+        // Use the drawn group even in a replay: the tape's group may belong to a call of another
+        // origin, such as a retry.
+        if let Some(call) = self.auth_call(plan, drawn) {
             return (drawn, call);
         }
-        let group = told.filter(|group| groups.contains(group)).unwrap_or(drawn);
+        let group = replayed.filter(|group| groups.contains(group)).unwrap_or(drawn);
         let total: u64 = plan.ops.values().sum();
         let mut draw = self.rng.below(total);
         let mut kind = OpKind::Put;
@@ -177,13 +182,13 @@ impl Client {
             }
             draw -= weight;
         }
-        if let Some(call) = self.round_call(plan, groups) {
+        if let Some(call) = self.fan_out_call(plan, groups) {
             return call;
         }
-        if let Some((group, call)) = self.again.take_if(|_| self.rng.chance(1, 2))
+        if let Some((group, call)) = self.retry.take_if(|_| self.rng.chance(1, 2))
             && groups.contains(&group)
         {
-            return (group, self.anew(plan, call));
+            return (group, self.with_new_value(plan, call));
         }
         if kind == OpKind::Program {
             return self.program_call(plan, groups);
@@ -213,7 +218,7 @@ impl Client {
             }
             OpKind::DeleteRange => {
                 let mut range = self.range(plan);
-                // What programs have agreed on lies before it.
+                // Spare the keys of the client programs, which sort before "b".
                 if range.key.as_ref() == [0] {
                     range.key = Bytes::from_static(b"b");
                 }
@@ -247,7 +252,7 @@ impl Client {
             OpKind::LeaseTtl => Call::LeaseTtl(lease(self)),
             OpKind::Leases => Call::Leases,
             OpKind::Alarm => Call::Write(Command::Alarm(self.alarm(plan))),
-            OpKind::Users if plan.auth.on => Call::Write(Command::Auth(self.change_people(plan))),
+            OpKind::Users if plan.auth.on => Call::Write(Command::Auth(self.auth_change(plan))),
             OpKind::Users => Call::Write(Command::Auth(self.users(plan))),
             OpKind::Program => unreachable!("handled above"),
             OpKind::LeasePut => {
@@ -259,16 +264,16 @@ impl Client {
             }
         };
         if plan.in_step {
-            self.round = Some((group, call.clone()));
+            self.fan_out = Some((group, call.clone()));
         }
         (group, call)
     }
 
-    /// Something that changes a state. Whoever writes `plainly` changes what watchers are told, and
-    /// grants leases.
-    pub fn any_write(&mut self, plan: &Plan, group: GroupId, plainly: bool) -> Command {
+    /// Generates a random write. With `keys_and_grants_only`, the write is a put, delete, txn or
+    /// lease grant.
+    pub fn any_write(&mut self, plan: &Plan, group: GroupId, keys_and_grants_only: bool) -> Command {
         self.turn(None, true);
-        match self.rng.below(if plainly { 9 } else { 12 }) {
+        match self.rng.below(if keys_and_grants_only { 9 } else { 12 }) {
             0 => {
                 let id = LeaseId((self.id * LEASES_EACH + self.nth) as i64);
                 Command::LeaseGrant { id, ttl_seconds: self.rng.between(2, 30) as i64 }
@@ -289,30 +294,30 @@ impl Client {
                 Command::Compact(CompactRequest { revision, physical: false })
             }
             10 => Command::LeaseRevoke { ids: vec![self.known_lease(group)], leader: None },
-            // Where users count there are none before their operator has made them.
+            // In seeds that enable auth, no users exist until the operator client creates them.
             _ if plan.auth.on => Command::Put(self.put(plan)),
             _ => Command::Auth(self.users(plan)),
         }
     }
 
-    /// The call that was made last, to the next group.
-    fn round_call(&mut self, plan: &Plan, groups: &[GroupId]) -> Option<(GroupId, Call)> {
-        let (before, call) = self.round.take()?;
+    /// Repeats the previous call in the next group, if there is one.
+    fn fan_out_call(&mut self, plan: &Plan, groups: &[GroupId]) -> Option<(GroupId, Call)> {
+        let (before, call) = self.fan_out.take()?;
         let next = groups.iter().copied().find(|group| *group > before)?;
-        let call = self.anew(plan, call);
-        self.round = Some((next, call.clone()));
+        let call = self.with_new_value(plan, call);
+        self.fan_out = Some((next, call.clone()));
         Some((next, call))
     }
 
-    /// A call that came to nothing, as far as its client knows, is made once more: as a new call,
-    /// with a value of its own.
+    /// Randomly schedules a retry of a call that failed or timed out. The retry is a new call with
+    /// a new value.
     pub fn try_again(&mut self, group: GroupId, call: &Call) {
         if self.keeper.is_none() && self.rng.chance(1, 3) {
-            self.again = Some((group, call.clone()));
+            self.retry = Some((group, call.clone()));
         }
     }
 
-    fn anew(&mut self, plan: &Plan, mut call: Call) -> Call {
+    fn with_new_value(&mut self, plan: &Plan, mut call: Call) -> Call {
         if let Call::Write(Command::Put(put)) = &mut call
             && !put.value.is_empty()
         {
@@ -321,8 +326,9 @@ impl Client {
         call
     }
 
-    /// Few names, so that most of it meets something. Here users never come to count: whoever is
-    /// told to let them is refused, for root never has its role.
+    /// Generates a random auth command for seeds that do not enable auth. There are few names, so
+    /// that most commands hit an existing user or role. `Enable` always fails, because root never
+    /// gets the root role.
     fn users(&mut self, plan: &Plan) -> AuthCommand {
         let user = ["", "root", "alice", "bob"][self.rng.below(4) as usize].to_owned();
         let role = ["", "reader", "writer"][self.rng.below(3) as usize].to_owned();
@@ -351,7 +357,7 @@ impl Client {
         }
     }
 
-    /// Alarms are raised now and then, looked at, and put down again more often than raised.
+    /// Generates a random alarm request. Deactivations are more frequent than activations.
     fn alarm(&mut self, plan: &Plan) -> AlarmRequest {
         let kind = if self.rng.chance(1, 2) { AlarmKind::NoSpace } else { AlarmKind::Corrupt };
         let own = NodeId(0x100 + self.rng.below(plan.members as u64) * 0x11);
@@ -365,7 +371,7 @@ impl Client {
         AlarmRequest { action, member, kind }
     }
 
-    /// Remembers what an answer told.
+    /// Remembers the revisions and leases in a response.
     pub fn heard(&mut self, group: GroupId, answer: &Answer) {
         let memory = self.memory.entry(group).or_default();
         match answer {
@@ -397,7 +403,7 @@ impl Client {
     }
 }
 
-/// A txn of ranges only does not go through the log.
+/// Returns whether `txn` contains only ranges, and so does not go through the Raft log.
 fn is_plain_read(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, RequestOp::Range(_)))
         && !(txn.success.is_empty() && txn.failure.is_empty())

@@ -1,11 +1,11 @@
-//! Clients that are somebody, in seeds where users count.
+//! Client identities and credentials, for seeds that enable auth.
 //!
-//! Client 0 is the operator: a root by certificate, which makes users and roles in each group,
-//! enables them, goes back to the first step when somebody has undone one, and may disable them
-//! for a while. Programs, keepers of leases and calls after the disturbances that have to get
-//! through are root's as well. The others have a name and either a token that members remember, a
-//! signed one, or a certificate; who is told that its token is unknown, or older than the users of
-//! today, asks for a new one, as a client of etcd's does.
+//! Client 0 is the operator, which authenticates as root by certificate. In each group it creates
+//! users and roles and enables auth. It starts over if another client undoes a step, and may
+//! disable auth for a while. Programs, lease keepers, and the calls that must succeed after fault
+//! injection also run as root. The other clients authenticate with a simple token, a signed token
+//! or a certificate. Like etcd's client, they request a new token if theirs is unknown or has an
+//! old auth revision.
 
 use super::programs::PROGRAM_LEASES;
 use super::{Client, LATE_CALLS, LEASES_EACH, LEASES_MAX};
@@ -18,53 +18,53 @@ use quorate::types::prng::Prng;
 use quorate::types::reply::Reply;
 use quorate::types::{ApiError, Command, GroupId, KeyRange};
 
-/// How somebody says who they are.
+/// How a client authenticates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Proof {
+enum AuthMethod {
     Token,
     Signed,
     Certificate,
 }
 
-/// One client's name and how it proves it.
+/// A client's user name and authentication method.
 #[derive(Clone, Debug)]
-pub(super) struct Person {
+pub(super) struct Identity {
     user: &'static str,
-    proof: Proof,
+    method: AuthMethod,
 }
 
-/// What a client has to show in one group.
+/// A client's auth state in one group.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Papers {
+pub(super) struct AuthState {
     credential: Credential,
-    /// Another one, of before.
+    /// The previous credential, which is sometimes sent on purpose.
     older: Credential,
-    /// It was told that it needs one.
-    wanted: bool,
-    /// How far the operator is.
+    /// Whether an error has indicated that the client needs a new token.
+    needs_token: bool,
+    /// Index of the operator's next step in `setup`.
     step: usize,
-    /// Users have ceased to count, and will again.
+    /// Whether the operator has disabled auth temporarily.
     paused: bool,
 }
 
-impl Person {
-    pub(super) fn new(plan: &Plan, id: u64) -> Person {
+impl Identity {
+    pub(super) fn new(plan: &Plan, id: u64) -> Identity {
         let mut rng = plan.stream(&format!("person-{id}"));
         let user = match rng.below(4) {
             0 => ROOT,
             n => USERS[(n as usize - 1) % 2],
         };
-        let proof =
-            [Proof::Token, Proof::Token, Proof::Signed, Proof::Certificate][rng.below(4) as usize];
+        let method =
+            [AuthMethod::Token, AuthMethod::Token, AuthMethod::Signed, AuthMethod::Certificate][rng.below(4) as usize];
         if id == 0 {
-            Person { user: ROOT, proof: Proof::Certificate }
+            Identity { user: ROOT, method: AuthMethod::Certificate }
         } else {
-            Person { user, proof }
+            Identity { user, method }
         }
     }
 }
 
-/// A range that a role is given: of some keys, not of all.
+/// Returns a random key range to grant to a role.
 fn some_range(rng: &mut Prng, plan: &Plan) -> KeyRange {
     let hot = |rng: &mut Prng| plan.key(true, rng.below(plan.hot_keys));
     if plan.auth.edges && rng.chance(1, 3) {
@@ -81,18 +81,19 @@ fn some_range(rng: &mut Prng, plan: &Plan) -> KeyRange {
     }
 }
 
-/// A key alone in other words, or with what comes right after it, or only that.
+/// Returns a range that tests the boundary right after `key`: the key alone (in either notation),
+/// the key and its immediate successors, or only keys after it.
 pub(super) fn edge(rng: &mut Prng, key: Bytes) -> KeyRange {
-    let behind = |byte: u8| [&key[..], &[byte]].concat();
+    let with_suffix = |byte: u8| [&key[..], &[byte]].concat();
     match rng.below(4) {
         0 => KeyRange::single(key),
-        1 => KeyRange::new(key.clone(), behind(0)),
-        2 => KeyRange::new(key.clone(), behind(b'!')),
-        _ => KeyRange::new(behind(0), "hot0"),
+        1 => KeyRange::new(key.clone(), with_suffix(0)),
+        2 => KeyRange::new(key.clone(), with_suffix(b'!')),
+        _ => KeyRange::new(with_suffix(0), "hot0"),
     }
 }
 
-/// What the operator does in a group, in order; the last step lets users count.
+/// Returns the operator's auth commands for a group, in order. The last one enables auth.
 fn setup(plan: &Plan, group: GroupId) -> Vec<AuthCommand> {
     let mut rng = plan.stream(&format!("auth-setup-{group}"));
     let name = |name: &str| name.to_owned();
@@ -118,62 +119,62 @@ fn setup(plan: &Plan, group: GroupId) -> Vec<AuthCommand> {
 }
 
 impl Client {
-    /// What comes before whatever the client was going to do: the operator's next step, or asking
-    /// for a token.
-    pub(super) fn people_call(&mut self, plan: &Plan, group: GroupId) -> Option<Call> {
-        let person = self.person.clone()?;
-        let papers = self.papers.entry(group).or_default();
+    /// Returns an auth call that takes priority over the client's normal workload: the operator's
+    /// next step, or a request for a token.
+    pub(super) fn auth_call(&mut self, plan: &Plan, group: GroupId) -> Option<Call> {
+        let identity = self.identity.clone()?;
+        let auth_state = self.auth_state.entry(group).or_default();
         let call = |command| Some(Call::Write(Command::Auth(command)));
         if self.id == 0 && self.nth < LATE_CALLS {
             let steps = setup(plan, group);
-            let hurry = if papers.paused { (1, 6) } else { (2, 3) };
-            if papers.step < steps.len() && self.rng.chance(hurry.0, hurry.1) {
-                return call(steps[papers.step].clone());
+            let odds = if auth_state.paused { (1, 6) } else { (2, 3) };
+            if auth_state.step < steps.len() && self.rng.chance(odds.0, odds.1) {
+                return call(steps[auth_state.step].clone());
             }
-            // They may have been disabled by a call that was never answered.
+            // An unanswered call may have disabled auth.
             if self.rng.chance(1, 20) {
                 return call(AuthCommand::Enable);
             }
         }
-        if papers.wanted && person.proof != Proof::Certificate && self.rng.chance(3, 4) {
-            let token_prefix = match person.proof {
-                Proof::Token => format!("t{}-{}", self.id, self.nth),
+        if auth_state.needs_token && identity.method != AuthMethod::Certificate && self.rng.chance(3, 4) {
+            let token_prefix = match identity.method {
+                AuthMethod::Token => format!("t{}-{}", self.id, self.nth),
                 _ => String::new(),
             };
-            return call(AuthCommand::Authenticate { user: person.user.to_owned(), token_prefix });
+            return call(AuthCommand::Authenticate { user: identity.user.to_owned(), token_prefix });
         }
         None
     }
 
-    /// In whose name a call is made.
+    /// Returns the credential to send with `call`.
     pub fn credential(&mut self, plan: &Plan, group: GroupId, call: &Call) -> Credential {
-        let Some(person) = self.person.clone() else { return Credential::Nobody };
-        let program = self.running.as_ref().is_some_and(|r| r.asked.as_ref() == Some(call));
+        let Some(identity) = self.identity.clone() else { return Credential::Nobody };
+        let program = self.running.as_ref().is_some_and(|r| r.pending.as_ref() == Some(call));
         if self.id == 0 || self.keeper.is_some() || program {
             return Credential::root();
         }
-        let papers = self.papers.entry(group).or_default();
-        let strange = plan.auth.strangers && self.rng.chance(1, 12);
-        match (person.proof, &papers.credential) {
-            (_, Credential::Signed(caller)) if strange => {
+        let auth_state = self.auth_state.entry(group).or_default();
+        let is_bogus = plan.auth.strangers && self.rng.chance(1, 12);
+        match (identity.method, &auth_state.credential) {
+            (_, Credential::Signed(caller)) if is_bogus => {
                 let mut caller = caller.clone();
                 caller.auth_revision -= self.rng.below(caller.auth_revision);
                 Credential::Signed(caller)
             }
-            (Proof::Token, _) if strange => papers.older.clone(),
-            (Proof::Certificate, _) if strange => Credential::Certificate("nobody".to_owned()),
-            (Proof::Certificate, _) => Credential::Certificate(person.user.to_owned()),
+            (AuthMethod::Token, _) if is_bogus => auth_state.older.clone(),
+            (AuthMethod::Certificate, _) if is_bogus => Credential::Certificate("nobody".to_owned()),
+            (AuthMethod::Certificate, _) => Credential::Certificate(identity.user.to_owned()),
             (_, credential) => credential.clone(),
         }
     }
 
-    /// What follows from an answer for the client's papers, and the operator's plan.
+    /// Updates the client's credentials and the operator's progress from a response.
     pub fn people_answered(&mut self, plan: &Plan, group: GroupId, call: &Call, answer: &Answer) {
-        let Some(person) = self.person.clone() else { return };
+        let Some(identity) = self.identity.clone() else { return };
         if let (Answer::Leases { leases, .. }, true) = (answer, plan.auth.edges) {
             self.learn_leases(plan, group, leases);
         }
-        let papers = self.papers.entry(group).or_default();
+        let auth_state = self.auth_state.entry(group).or_default();
         let command = match call {
             Call::Write(Command::Auth(command)) => Some(command),
             _ => None,
@@ -182,23 +183,23 @@ impl Client {
             (
                 Some(AuthCommand::Authenticate { user, .. }),
                 Answer::Wrote { reply: Ok(Reply::Authenticated { token, auth_revision }), .. },
-            ) if user == person.user => {
+            ) if user == identity.user => {
                 let signed = Caller { user: user.clone(), auth_revision: *auth_revision };
-                let new = match person.proof {
-                    Proof::Token if !token.is_empty() => Credential::Token(token.clone()),
-                    Proof::Signed => Credential::Signed(signed),
+                let new = match identity.method {
+                    AuthMethod::Token if !token.is_empty() => Credential::Token(token.clone()),
+                    AuthMethod::Signed => Credential::Signed(signed),
                     _ => return,
                 };
-                papers.older = std::mem::replace(&mut papers.credential, new);
-                papers.wanted = false;
+                auth_state.older = std::mem::replace(&mut auth_state.credential, new);
+                auth_state.needs_token = false;
             }
             (Some(AuthCommand::Authenticate { .. }), Answer::Failed { error, .. }) => {
                 if matches!(error, ApiError::AuthNotEnabled | ApiError::AuthFailed) {
-                    papers.wanted = false;
+                    auth_state.needs_token = false;
                 }
             }
             (_, Answer::Failed { error, .. }) => {
-                papers.wanted |= matches!(
+                auth_state.needs_token |= matches!(
                     error,
                     ApiError::UserEmpty | ApiError::InvalidAuthToken | ApiError::AuthOldRevision
                 );
@@ -206,11 +207,12 @@ impl Client {
             _ => {}
         }
         if let (0, Some(command)) = (self.id, command) {
-            papers.operated(&setup(plan, group), command, answer);
+            auth_state.record_operator_step(&setup(plan, group), command, answer);
         }
     }
 
-    /// Leases of others are there to be used and ended, but for those of programs and keepers.
+    /// Remembers other clients' leases, to use and revoke them. Leases of programs and keepers are
+    /// excluded.
     fn learn_leases(&mut self, plan: &Plan, group: GroupId, leases: &[LeaseRow]) {
         let known = &mut self.memory.entry(group).or_default().leases;
         let free =
@@ -223,10 +225,10 @@ impl Client {
         known.drain(..known.len().saturating_sub(LEASES_MAX));
     }
 
-    /// A change of users and roles, where they count. Only the operator lets them count no more:
-    /// whoever else may is root, and does not. After the disturbances nobody changes anything, so
-    /// that calls that must get through do.
-    pub(super) fn change_people(&mut self, plan: &Plan) -> AuthCommand {
+    /// Generates a random change to users and roles, for seeds that enable auth. Only the operator
+    /// succeeds in disabling auth, because other root clients never try. After fault injection
+    /// ends, nothing is changed, so that the calls that must succeed do.
+    pub(super) fn auth_change(&mut self, plan: &Plan) -> AuthCommand {
         let name = |name: &str| name.to_owned();
         let user = match self.rng.below(9) {
             0 => name(ROOT),
@@ -238,7 +240,7 @@ impl Client {
             n => name(ROLES[n as usize % 2]),
         };
         let hash = Bytes::from(format!("hash-{}-{}", self.id, self.nth));
-        let root = self.person.as_ref().is_some_and(|person| person.user == ROOT);
+        let root = self.identity.as_ref().is_some_and(|identity| identity.user == ROOT);
         let range = some_range(&mut self.rng, plan);
         let kind = self.rng.below(16);
         if self.nth >= LATE_CALLS || kind == 0 {
@@ -268,8 +270,8 @@ impl Client {
     }
 }
 
-impl Papers {
-    fn operated(&mut self, steps: &[AuthCommand], command: &AuthCommand, answer: &Answer) {
+impl AuthState {
+    fn record_operator_step(&mut self, steps: &[AuthCommand], command: &AuthCommand, answer: &Answer) {
         let error = match answer {
             Answer::Wrote { reply: Ok(_), .. } => None,
             Answer::Failed { error, .. } => Some(error),
@@ -280,7 +282,7 @@ impl Papers {
         } else if steps.get(self.step) == Some(command) {
             match error {
                 None | Some(ApiError::UserExists | ApiError::RoleExists) => self.step += 1,
-                // Somebody has undone what was done.
+                // Another client has undone an earlier step, so start over.
                 Some(
                     ApiError::RootUserNotExist
                     | ApiError::RootRoleNotExist

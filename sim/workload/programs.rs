@@ -1,9 +1,9 @@
-//! Programs that clients run over several calls, as applications do: a read-modify-write loop in
-//! the way of Kubernetes, and a lock with a lease and a fencing revision.
+//! Client programs that span several calls, as in real applications: a Kubernetes-style
+//! read-modify-write loop, and a lock with a lease and a fencing revision.
 //!
-//! Each program knows what it has been promised, and `Promises` holds them all against each other:
-//! no two updates replace the same revision, nobody else holds a lock that its holder may still
-//! trust, and what is written under a lock carries fences that never fall in revision order.
+//! `Promises` checks the guarantees that the programs rely on. No two updates replace the same
+//! revision. No client acquires a lock while its holder may still trust its lease. The fencing
+//! revisions of writes made under a lock never decrease in revision order.
 
 use super::{Client, LEASES_EACH};
 use crate::history::{Answer, Call};
@@ -19,14 +19,14 @@ use quorate::types::reply::{Reply, ReplyOp};
 use quorate::types::{Command, GroupId, KeyRange, LeaseId};
 use std::collections::BTreeMap;
 
-/// Rounds of one program before it rests.
+/// Maximum number of steps of a program, after which the client starts a new one.
 const ROUNDS_MAX: u32 = 12;
 
-/// Leases of programs have numbers from here on in their client's range: nobody else revokes
-/// them or attaches to them.
+/// Offset of the programs' lease IDs within their client's range. Other calls neither revoke these
+/// leases nor attach keys to them.
 pub(super) const PROGRAM_LEASES: u64 = 5_000_000;
 
-/// Where a client is in its program.
+/// The next step of a client's program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Program {
     Read {
@@ -43,7 +43,7 @@ pub enum Program {
         lock: Bytes,
         lease: LeaseId,
     },
-    /// Holds the lock since revision `fence`.
+    /// The client has held the lock since revision `fence`.
     Hold {
         lock: Bytes,
         lease: LeaseId,
@@ -55,14 +55,14 @@ pub enum Program {
     },
 }
 
-/// A program under way.
+/// A running program.
 #[derive(Clone, Debug)]
 pub(super) struct Running {
     pub group: GroupId,
     pub program: Program,
     rounds: u32,
-    /// The call of the newest step, as asked; its answer moves the program on.
-    pub asked: Option<Call>,
+    /// The outstanding call of the current step. Its response advances the program.
+    pub pending: Option<Call>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,18 +70,18 @@ struct Holder {
     client: u64,
     fence: i64,
     lease: LeaseId,
-    /// Until when it may trust its lease, by true time; 0 once it has let go.
+    /// The true time until which the holder may trust its lease; 0 once it releases the lock.
     until_us: u64,
 }
 
-/// What programs were promised.
+/// Checks the guarantees that the client programs rely on.
 #[derive(Debug, Default)]
 pub struct Promises {
     drift_ppm: u64,
-    /// Who has replaced which revision of which key.
+    /// The client that replaced each (group, key, mod revision).
     updates: BTreeMap<(GroupId, Bytes, i64), u64>,
     holders: BTreeMap<(GroupId, Bytes), Holder>,
-    /// Fences by the revision they were written at.
+    /// For each lock, the fencing revision of each guarded write, by the write's revision.
     guarded: BTreeMap<(GroupId, Bytes), BTreeMap<i64, i64>>,
     pub updated: u64,
     pub locked: u64,
@@ -99,7 +99,7 @@ impl Promises {
 
     fn updated(&mut self, client: u64, group: GroupId, key: &Bytes, seen: i64) -> Checked {
         self.updated += 1;
-        // A missing key has no revision of its own: it may be made anew after each delete.
+        // A missing key has no mod revision, and may be created again after each delete.
         if seen == 0 {
             return Ok(());
         }
@@ -124,8 +124,8 @@ impl Promises {
         let (client, lease, fence) = next;
         let slot = (group, lock.clone());
         if let Some(holder) = self.holders.get(&slot) {
-            // The answer comes so late that somebody else has had the lock since: by its own
-            // lease the client may not trust it.
+            // This response is so late that another client has acquired the lock since. This
+            // client's lease gives it no reason to trust the lock.
             if holder.fence > fence {
                 return Ok(());
             }
@@ -149,7 +149,7 @@ impl Promises {
         }
     }
 
-    fn let_go(&mut self, client: u64, group: GroupId, lock: &Bytes) {
+    fn release(&mut self, client: u64, group: GroupId, lock: &Bytes) {
         if let Some(holder) = self.holders.get_mut(&(group, lock.clone()))
             && holder.client == client
         {
@@ -189,7 +189,7 @@ fn txn(compare: Compare, then: RequestOp) -> Call {
 }
 
 impl Client {
-    /// The next step of the program under way, or of a new one.
+    /// Returns the next call of the running program, starting a new program if necessary.
     pub(super) fn program_call(&mut self, plan: &Plan, groups: &[GroupId]) -> (GroupId, Call) {
         if self
             .running
@@ -202,7 +202,7 @@ impl Client {
             } else {
                 Program::Grant { lock: Bytes::from_static(b"a/lock") }
             };
-            self.running = Some(Running { group, program, rounds: 0, asked: None });
+            self.running = Some(Running { group, program, rounds: 0, pending: None });
         }
         let value = self.value(plan);
         let (draw, id) = (self.rng.below(4), self.id);
@@ -235,22 +235,23 @@ impl Client {
                 txn(equal(lock, CompareTarget::Create(*fence)), RequestOp::DeleteRange(delete))
             }
         };
-        running.asked = Some(call.clone());
+        running.pending = Some(call.clone());
         (running.group, call)
     }
 
-    /// Before a step leaves: who wants to let go no longer trusts its lease.
+    /// Must be called before a call is sent. A client stops trusting its lock as soon as it sends
+    /// the release.
     pub fn step_leaves(&mut self, group: GroupId, call: &Call, promises: &mut Promises) {
         if let Some(running) = &self.running
             && running.group == group
-            && running.asked.as_ref() == Some(call)
+            && running.pending.as_ref() == Some(call)
             && let Program::Release { lock, .. } = &running.program
         {
-            promises.let_go(self.id, group, lock);
+            promises.release(self.id, group, lock);
         }
     }
 
-    /// An answer may belong to the program.
+    /// Passes a response to the keeper, and advances the program if the call was its current step.
     pub fn step_answered(
         &mut self,
         began_us: u64,
@@ -261,12 +262,12 @@ impl Client {
     ) -> Checked {
         self.keeper_answered(began_us, call, answer);
         let id = self.id;
-        let leaves = self.rng.below(6);
+        let release_draw = self.rng.below(6);
         let Some(running) = &mut self.running else { return Ok(()) };
-        if running.asked.as_ref() != Some(call) {
+        if running.pending.as_ref() != Some(call) {
             return Ok(());
         }
-        running.asked = None;
+        running.pending = None;
         let group = running.group;
         let succeeded = match answer {
             Answer::Wrote { reply: Ok(Reply::Txn(txn)), revision, .. } => {
@@ -274,8 +275,8 @@ impl Client {
             }
             _ => None,
         };
-        // What is there instead, if a compare has failed.
-        let instead = match answer {
+        // The key's current value, if the response includes a read (as after a failed compare).
+        let current = match answer {
             Answer::Wrote { reply: Ok(Reply::Txn(txn)), .. } => match txn.replies.first() {
                 Some(ReplyOp::Range { reply, .. }) => Some(reply.kvs.first()),
                 _ => None,
@@ -285,7 +286,7 @@ impl Client {
         };
         let next = match (running.program.clone(), answer) {
             (Program::Read { key }, Answer::Range { .. }) => {
-                let seen = instead.flatten().map_or(0, |kv| kv.mod_revision);
+                let seen = current.flatten().map_or(0, |kv| kv.mod_revision);
                 Program::Update { key, seen }
             }
             (Program::Update { key, seen }, Answer::Wrote { .. }) => match succeeded {
@@ -293,7 +294,7 @@ impl Client {
                     promises.updated(id, group, &key, seen)?;
                     Program::Update { key, seen: revision }
                 }
-                None => match instead {
+                None => match current {
                     Some(kv) => Program::Update { key, seen: kv.map_or(0, |kv| kv.mod_revision) },
                     None => Program::Read { key },
                 },
@@ -310,7 +311,7 @@ impl Client {
                 }
                 None => Program::Acquire { lock, lease },
             },
-            // It may hold the lock and not know: it begins anew, under another lease.
+            // The client may hold the lock without knowing, so it starts again with a new lease.
             (Program::Acquire { lock, .. }, _) => Program::Grant { lock },
             (Program::Hold { lock, lease, fence }, Answer::KeptAlive { ttl_seconds }) => {
                 if *ttl_seconds > 0 {
@@ -323,7 +324,7 @@ impl Client {
             (Program::Hold { lock, lease, fence }, Answer::Wrote { .. }) => match succeeded {
                 Some(revision) => {
                     promises.guarded(group, &lock, revision, fence)?;
-                    if leaves == 0 {
+                    if release_draw == 0 {
                         Program::Release { lock, fence }
                     } else {
                         Program::Hold { lock, lease, fence }
@@ -339,39 +340,39 @@ impl Client {
     }
 }
 
-/// Negative controls of the promises.
+/// Checker self-tests for `Promises`.
 pub fn self_check() {
     let (g, lock, key) = (GroupId(1), Bytes::from_static(b"l"), Bytes::from_static(b"k"));
-    control("lost-update", |spoilt| {
+    control("lost-update", |corrupt| {
         let mut promises = Promises::default();
         promises.updated(1, g, &key, 5)?;
         promises.updated(2, g, &key, 6)?;
-        promises.updated(3, g, &key, if spoilt { 5 } else { 7 })
+        promises.updated(3, g, &key, if corrupt { 5 } else { 7 })
     });
     let lease = LeaseId;
-    control("mutual-exclusion", |spoilt| {
+    control("mutual-exclusion", |corrupt| {
         let mut promises = Promises::default();
         promises.acquired(1, g, &lock, (1, lease(1), 10))?;
         promises.kept(1_000, g, lease(1), 2);
-        // An answer from long ago, which its own lease says not to trust.
+        // A late response with an older fence is ignored.
         promises.acquired(5, g, &lock, (9, lease(9), 8))?;
-        let now_us = if spoilt { 2_000_000 } else { 2_001_000 };
+        let now_us = if corrupt { 2_000_000 } else { 2_001_000 };
         promises.acquired(now_us, g, &lock, (2, lease(2), 12))
     });
-    control("mutual-exclusion", |spoilt| {
+    control("mutual-exclusion", |corrupt| {
         let mut promises = Promises::default();
         promises.acquired(1, g, &lock, (2, lease(2), 12))?;
         promises.kept(2_001_000, g, lease(2), 2);
-        if !spoilt {
-            promises.let_go(2, g, &lock);
+        if !corrupt {
+            promises.release(2, g, &lock);
         }
         promises.acquired(2_002_000, g, &lock, (3, lease(3), 13))
     });
-    control("mutual-exclusion", |spoilt| {
+    control("mutual-exclusion", |corrupt| {
         let mut promises = Promises::default();
         promises.guarded(g, &lock, 20, 13)?;
-        // Older, and heard of later.
+        // An older write that is reported later is valid.
         promises.guarded(g, &lock, 15, 12)?;
-        promises.guarded(g, &lock, 30, if spoilt { 12 } else { 13 })
+        promises.guarded(g, &lock, 30, if corrupt { 12 } else { 13 })
     });
 }

@@ -1,4 +1,4 @@
-//! What a client writes into a request: keys, values and every option there is.
+//! Generates random requests: keys, values and all request options.
 
 use super::Client;
 use super::people::edge;
@@ -11,7 +11,7 @@ use quorate::types::command::{
 };
 use quorate::types::{GroupId, KeyRange, LeaseId};
 
-/// How deep txns nest.
+/// Maximum nesting depth of txns.
 const DEPTH_MAX: u32 = 2;
 
 impl Client {
@@ -69,7 +69,7 @@ impl Client {
         }
     }
 
-    /// Half of the reads are plain; the others combine any options.
+    /// Generates a range request. Half of them use no options, and the others a random combination.
     pub(super) fn read(&mut self, plan: &Plan, newest: i64) -> RangeRequest {
         let range = self.range(plan);
         let mut request = RangeRequest { range, ..RangeRequest::default() };
@@ -106,7 +106,7 @@ impl Client {
         request
     }
 
-    /// A revision that was seen lately, older, or ahead of what was seen.
+    /// Returns a random revision from 1 to slightly beyond `newest`.
     pub(super) fn old_revision(&mut self, newest: i64) -> i64 {
         self.rng.between(1, newest.max(1) as u64 + 2) as i64
     }
@@ -132,7 +132,7 @@ impl Client {
         Compare { range, result, target }
     }
 
-    /// A lease of the group that the client knows of, or none.
+    /// Returns a random lease that the client knows in `group`, or the zero ID if it knows none.
     pub(super) fn known_lease(&mut self, group: GroupId) -> LeaseId {
         let known = self.memory.get(&group).map_or(&[] as &[LeaseId], |m| m.leases.as_slice());
         if known.is_empty() {
@@ -141,8 +141,8 @@ impl Client {
         known[self.rng.below(known.len() as u64) as usize]
     }
 
-    /// Operations of one branch. Clients must not write a key twice in one txn (etcd refuses
-    /// that): `used` holds what is written at this level and above.
+    /// Generates the operations of one txn branch. etcd rejects a txn that writes a key twice, so
+    /// `used` holds the keys written at this level and above.
     fn branch(
         &mut self,
         plan: &Plan,
@@ -187,9 +187,8 @@ impl Client {
         ops
     }
 
-    /// A revision that a range inside of a txn may ask for: the newest that was seen and those
-    /// that this txn or another one is about to make, the first ones, which a compaction has taken
-    /// sooner or later, and what nobody will ever reach.
+    /// Picks the revision for a range inside a txn: the newest one seen, one that this or another
+    /// txn is about to create, an old one that may be compacted, or one that is never reached.
     fn revision_in_txn(&mut self, newest: i64) -> i64 {
         match self.rng.below(8) {
             0 | 1 => newest,
@@ -200,8 +199,8 @@ impl Client {
         }
     }
 
-    /// A key that changes twice at one revision. etcd refuses two writes of a key in a txn, but for
-    /// a put in a nested txn and a delete in a later one beside it.
+    /// Generates two operations that change `key` twice in one revision. etcd rejects duplicate
+    /// writes in a txn, except for a put in a nested txn followed by a delete in a sibling txn.
     fn changed_twice(&mut self, plan: &Plan, key: Bytes) -> [RequestOp; 2] {
         let nested = |op| RequestOp::Txn(TxnRequest { success: vec![op], ..TxnRequest::default() });
         let (value, prev_kv) = (self.value(plan), self.rng.chance(1, 2));
