@@ -1,11 +1,11 @@
-//! One watcher: what it does next, and what it makes of what it is told.
+//! A simulated watcher: chooses its requests and checks the messages that it receives.
 
 mod control;
 
 pub(super) use control::self_check;
 
 use super::WatchPlan;
-use super::judge::{Wanted, all_different};
+use super::judge::{WatchChecker, all_different};
 use crate::callers::{Credential, USERS};
 use crate::faults::Fault;
 use crate::model::Model;
@@ -18,19 +18,19 @@ use quorate::types::{GroupId, KeyRange};
 use std::collections::VecDeque;
 use std::fmt;
 
-/// Ids that a watcher chooses itself; a hub counts from 0 and never gets here.
-const ASKED_IDS: i64 = 1_000_000;
+/// First client-chosen watch ID. The IDs that a hub assigns start at 0 and never reach it.
+const CLIENT_WATCH_IDS: i64 = 1_000_000;
 
-/// What a request to create stands for at its client.
+/// Identifies a create request on the client side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asked {
-    /// The watch in this place.
+    /// The watch in this slot of `Watcher::watches`.
     Watch(usize),
-    /// The n-th that no hub may accept.
+    /// The n-th deliberately invalid request, which the hub must reject.
     Nonsense(u64),
 }
 
-/// What a watcher asks of its member, in order on one stream.
+/// A request on a watch stream. Requests are delivered in order.
 #[derive(Clone, Debug)]
 pub enum Ask {
     Create(CreateRequest, Asked),
@@ -38,16 +38,16 @@ pub enum Ask {
     Progress,
 }
 
-/// What a watcher does next.
+/// A watcher's next action.
 #[derive(Debug)]
 pub enum Next {
     Nothing,
     Ask(Ask),
-    /// Its connection breaks; it will go to another member.
+    /// Drop the connection and move to another member.
     Leave,
 }
 
-/// What has come of a message, besides what the judge says.
+/// Counts of what watchers have received, for the report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Heard {
     pub events: u64,
@@ -57,14 +57,15 @@ pub struct Heard {
 
 #[derive(Clone, Debug, Default)]
 struct Watch {
-    wanted: Wanted,
+    checker: WatchChecker,
     progress_notify: bool,
-    /// What was asked for; `begins` once it was created somewhere.
+    /// The requested start revision. Once the watch has been created on any member (`begun`), it
+    /// resumes from `checker.next` instead.
     start: i64,
     begun: bool,
-    /// Its id on the stream of now.
+    /// The watch ID on the current stream.
     id: Option<i64>,
-    asked_id: i64,
+    requested_id: i64,
     cancelling: bool,
 }
 
@@ -86,36 +87,37 @@ impl Heard {
 pub struct Watcher {
     pub group: GroupId,
     pub member: usize,
-    /// Who it is, where users count.
+    /// The watcher's credential, in seeds that enable auth.
     pub by: Credential,
-    /// The stream it has now.
+    /// ID of the current stream.
     pub stream: Option<u64>,
     rng: Prng,
     plan: WatchPlan,
-    /// Hot ones, cold ones, and their stem.
+    /// The number of hot keys, the number of cold keys, and the length of the key stem in bytes.
     keys: (u64, u64, usize),
     watches: Vec<Option<Watch>>,
-    /// Creates that were not answered yet, and why they have to be refused.
+    /// Unanswered create requests, each with the expected rejection if it is invalid.
     creating: VecDeque<(Asked, Option<WatchRefusal>)>,
-    /// How much nonsense it has asked for.
+    /// Number of invalid create requests sent so far.
     nonsense: u64,
     header: i64,
     slow: bool,
-    /// Its next decision is on the calendar.
+    /// Whether the watcher's next action is scheduled in the event queue.
     pub thinking: bool,
 }
 
 impl Watcher {
     pub fn new(plan: &Plan, id: u64) -> Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
-        // The next group to come is one that moves.
+        // With `GroupMove`, shift the choice by one to include the next group to be created, which
+        // moves between members.
         let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::GroupMove)));
         let member = rng.below(plan.members as u64) as usize;
         let slow = rng.chance(1, 3);
-        let mut person = plan.stream(&format!("person-of-watcher-{id}"));
-        let by = match person.below(3) {
+        let mut identity_rng = plan.stream(&format!("person-of-watcher-{id}"));
+        let by = match identity_rng.below(3) {
             _ if !plan.auth.on => Credential::Nobody,
-            0 => Credential::Certificate(USERS[person.below(2) as usize].to_owned()),
+            0 => Credential::Certificate(USERS[identity_rng.below(2) as usize].to_owned()),
             _ => Credential::root(),
         };
         Watcher {
@@ -138,11 +140,11 @@ impl Watcher {
     pub fn think_us(&mut self) -> u64 {
         1 + self.rng.below(2 * self.plan.think_us)
     }
-    /// What it needs for one message before it takes another.
+    /// Returns the time that the watcher takes to read one message.
     pub fn read_us(&mut self, hurry: bool) -> u64 {
         if self.slow && !hurry { 1 + self.rng.below(2 * self.plan.slow_us) } else { 1 }
     }
-    /// How long until it notices that its member is gone: at once, or not for a while.
+    /// Returns the time until the watcher notices that its member is down, which is usually short.
     pub fn notice_us(&mut self) -> u64 {
         if self.rng.chance(1, 4) { self.rng.between(10_000, 3_000_000) } else { 300 }
     }
@@ -174,7 +176,8 @@ impl Watcher {
         }
     }
 
-    /// Somebody's present, past or future: the newest revision known to be committed is `now`.
+    /// Picks a start revision in the past, present (0) or future. `now` is the latest committed
+    /// revision.
     fn start(&mut self, now: i64) -> i64 {
         if !self.plan.past {
             return 0;
@@ -197,14 +200,14 @@ impl Watcher {
         let (progress_notify, fragment) = (self.rng.chance(1, 2), self.rng.chance(1, 4));
         let start = self.start(now);
         let at = self.free()?;
-        let asked_id = if self.rng.chance(1, 4) { ASKED_IDS + at as i64 } else { 0 };
-        let wanted = Wanted::new(range, filters, prev_kv, fragment, start);
-        let watch = Watch { wanted, progress_notify, start, asked_id, ..Watch::default() };
+        let requested_id = if self.rng.chance(1, 4) { CLIENT_WATCH_IDS + at as i64 } else { 0 };
+        let checker = WatchChecker::new(range, filters, prev_kv, fragment, start);
+        let watch = Watch { checker, progress_notify, start, requested_id, ..Watch::default() };
         self.watches[at] = Some(watch);
-        Some(self.ask_for(at))
+        Some(self.create_request(at))
     }
 
-    /// A place for one more watch.
+    /// Returns a free slot for another watch, unless the stream is at its limit.
     fn free(&mut self) -> Option<usize> {
         if let Some(at) = self.watches.iter().position(Option::is_none) {
             return Some(at);
@@ -216,24 +219,24 @@ impl Watcher {
         Some(self.watches.len() - 1)
     }
 
-    fn ask_for(&mut self, at: usize) -> Ask {
+    fn create_request(&mut self, at: usize) -> Ask {
         self.creating.push_back((Asked::Watch(at), None));
         let watch = self.watches[at].as_ref().expect("a watch that was just made or kept");
         Ask::Create(
             CreateRequest {
-                range: watch.wanted.range.clone(),
-                start_revision: if watch.begun { watch.wanted.next } else { watch.start },
-                filters: watch.wanted.filters,
-                prev_kv: watch.wanted.prev_kv,
+                range: watch.checker.range.clone(),
+                start_revision: if watch.begun { watch.checker.next } else { watch.start },
+                filters: watch.checker.filters,
+                prev_kv: watch.checker.prev_kv,
                 progress_notify: watch.progress_notify,
-                fragment: watch.wanted.fragment,
-                watch_id: watch.asked_id,
+                fragment: watch.checker.fragment,
+                watch_id: watch.requested_id,
             },
             Asked::Watch(at),
         )
     }
 
-    /// What no hub may accept.
+    /// Generates an invalid create request, which the hub must reject.
     fn nonsense(&mut self) -> Ask {
         let (request, why) = match self.rng.below(2) {
             0 => {
@@ -253,8 +256,8 @@ impl Watcher {
         Ask::Create(request, asked)
     }
 
-    /// It may not watch what it has asked for: it does not ask again. The answers to what came
-    /// before may still be on their way.
+    /// Forgets a create request that failed the permission check. Responses to earlier requests may
+    /// still be in flight.
     pub fn denied(&mut self, asked: Asked) {
         if let Some(place) = self.creating.iter().rposition(|(other, _)| *other == asked) {
             self.creating.remove(place);
@@ -264,7 +267,7 @@ impl Watcher {
         }
     }
 
-    /// The next thing it does on its stream.
+    /// Chooses the watcher's next action. `now` is the latest committed revision.
     pub fn next(&mut self, now: i64) -> Next {
         let open: Vec<usize> = (0..self.watches.len())
             .filter(|at| {
@@ -290,7 +293,7 @@ impl Watcher {
         }
     }
 
-    /// A new stream: everything that is still watched is asked for again, from where it was.
+    /// Switches to a new stream, and returns the requests that resume each watch where it left off.
     pub fn resume(&mut self, stream: u64) -> Vec<Ask> {
         self.stream = Some(stream);
         self.creating.clear();
@@ -303,7 +306,7 @@ impl Watcher {
                 continue;
             }
             watch.id = None;
-            asks.push(self.ask_for(at));
+            asks.push(self.create_request(at));
         }
         asks
     }
@@ -312,12 +315,13 @@ impl Watcher {
         self.watches.iter_mut().flatten().find(|watch| watch.id == Some(id))
     }
 
-    /// One message, in the order of the stream; the last argument collects asks that follow from it.
+    /// Checks the next message of the stream. Requests that recreate compacted watches are appended
+    /// to `follow_ups`.
     pub fn hear(
         &mut self,
         model: &Model,
         out: &WatchOut,
-        again: &mut Vec<Ask>,
+        follow_ups: &mut Vec<Ask>,
     ) -> Result<Heard, Violation> {
         let mut heard = Heard::default();
         let header = match out {
@@ -350,18 +354,18 @@ impl Watcher {
                     return broken!("watch-id", format!("events for watch {watch_id}, unknown"));
                 };
                 ensure!(
-                    (*prev_kv, *fragment) == (watch.wanted.prev_kv, watch.wanted.fragment),
+                    (*prev_kv, *fragment) == (watch.checker.prev_kv, watch.checker.fragment),
                     "watch-flags",
                     "watch {watch_id}: previous pairs {prev_kv}, fragments {fragment}"
                 );
                 for refs in batches {
-                    watch.wanted.events(model, refs)?;
+                    watch.checker.events(model, refs)?;
                     heard.events += 1;
                 }
             }
             WatchOut::Progress { watch_id: -1, revision } => {
                 for watch in self.watches.iter_mut().flatten().filter(|w| w.id.is_some()) {
-                    watch.wanted.progress(model, *revision)?;
+                    watch.checker.progress(model, *revision)?;
                 }
                 heard.bookmarks += 1;
             }
@@ -369,7 +373,7 @@ impl Watcher {
                 let Some(watch) = self.by_id(*watch_id).filter(|w| w.progress_notify) else {
                     return broken!("watch-id", format!("progress of watch {watch_id}, unasked"));
                 };
-                watch.wanted.progress(model, *revision)?;
+                watch.checker.progress(model, *revision)?;
                 heard.bookmarks += 1;
             }
             WatchOut::Canceled { watch_id, compact_revision, .. } => {
@@ -383,14 +387,14 @@ impl Watcher {
                 let watch = self.watches[at].as_mut().expect("it was found");
                 match compact_revision {
                     Some(compacted) => {
-                        watch.wanted.compacted(model, *compacted)?;
+                        watch.checker.compacted(model, *compacted)?;
                         heard.compacted += 1;
                         watch.id = None;
                         watch.begun = true;
                         if watch.cancelling {
                             self.watches[at] = None;
                         } else {
-                            again.push(self.ask_for(at));
+                            follow_ups.push(self.create_request(at));
                         }
                     }
                     None => {
@@ -412,41 +416,41 @@ impl Watcher {
             Some((Asked::Watch(at), _)) => at,
             other => return broken!("watch-created", format!("{other:?} is created")),
         };
-        let watch = self.watches[at].as_mut().expect("nobody forgets a watch that is created");
+        let watch = self.watches[at].as_mut().expect("a watch keeps its slot while it is being created");
         ensure!(
-            watch.asked_id == 0 || watch.asked_id == watch_id,
+            watch.requested_id == 0 || watch.requested_id == watch_id,
             "watch-id",
             "watch {} was asked for, {watch_id} is created",
-            watch.asked_id
+            watch.requested_id
         );
         ensure!(revision >= 1, "watch-header", "watch {watch_id} is created at {revision}");
         watch.id = Some(watch_id);
         if !watch.begun {
             watch.begun = true;
             let begin = if watch.start == 0 { revision + 1 } else { watch.start };
-            watch.wanted.begin_at(begin);
+            watch.checker.begin_at(begin);
         }
         let ids: Vec<i64> = self.watches.iter().flatten().filter_map(|w| w.id).collect();
         ensure!(all_different(&ids), "watch-id", "watches of one stream have the ids {ids:?}");
         Ok(())
     }
 
-    /// The next revision of each watch, for the picture.
+    /// Returns the next revision of each watch, for the trace.
     pub fn resumes_at(&self) -> Vec<i64> {
-        let next = |watch: &Watch| if watch.begun { watch.wanted.next } else { watch.start };
+        let next = |watch: &Watch| if watch.begun { watch.checker.next } else { watch.start };
         self.watches.iter().flatten().map(next).collect()
     }
 
-    /// Whether everything committed has been told to every watch.
+    /// Returns whether every watch has received all of its committed events.
     pub fn is_current(&mut self, model: &Model) -> bool {
         let end = model.revision() + 1;
         self.stream.is_some()
             && self.watches.iter_mut().flatten().all(|watch| {
-                watch.cancelling || watch.id.is_some() && watch.wanted.owed(model, end).is_none()
+                watch.cancelling || watch.id.is_some() && watch.checker.owed(model, end).is_none()
             })
     }
 
-    /// For the report of a watch that is told nothing more.
+    /// Describes each watch and its first undelivered revision, for the report of a stalled watch.
     pub fn owed(&mut self, model: &Model) -> String {
         let end = model.revision() + 1;
         let each: Vec<String> = self
@@ -454,8 +458,8 @@ impl Watcher {
             .iter_mut()
             .flatten()
             .map(|w| {
-                let owed = w.wanted.owed(model, end);
-                format!("{:?} id {:?} next {} owed {owed:?}", w.wanted.range, w.id, w.wanted.next)
+                let owed = w.checker.owed(model, end);
+                format!("{:?} id {:?} next {} owed {owed:?}", w.checker.range, w.id, w.checker.next)
             })
             .collect();
         format!(

@@ -1,6 +1,6 @@
-//! Negative controls: messages spoilt one by one, each to be noticed by its own rule.
+//! Checker self-tests. Each corrupts one watch message and expects a specific invariant to fail.
 
-use super::judge::{Wanted, handed_out};
+use super::judge::{WatchChecker, handed_out};
 use crate::model::Model;
 use crate::rules::control::control;
 use crate::safety::{Checked, Violation};
@@ -17,11 +17,12 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
     PutRequest { key, value, ..PutRequest::default() }
 }
 
-/// Revisions 2 a=1, 3 b=1 and c=1 together, 4 a=2, 5 delete a, 6 z=1; compacted at 3.
-fn story() -> Model {
+/// Builds a model with these revisions, compacted at 3: 2 puts a=1, 3 puts b=1 and c=1, 4 puts a=2,
+/// 5 deletes a, and 6 puts z=1.
+fn scenario() -> Model {
     let mut model = Model::default();
     let mut run = |command: Command| {
-        model.apply(&command, Term(1)).reply.expect("the story goes well");
+        model.apply(&command, Term(1)).reply.expect("the setup commands succeed");
     };
     run(Command::Put(put("a", "1")));
     let both = ["b", "c"].map(|key| RequestOp::Put(put(key, "1")));
@@ -39,7 +40,7 @@ fn refs(revision: i64, events: Vec<Event>) -> EventRefs {
 }
 
 pub fn self_check() {
-    let model = story();
+    let model = scenario();
     let at = |revision: i64| {
         let wanted = |event: &Event| event.kv.key.as_ref() < b"m".as_slice();
         let events: Vec<Event> =
@@ -48,15 +49,15 @@ pub fn self_check() {
     };
     let watch = |filters| {
         let range = KeyRange::new("a", "m");
-        Wanted::new(range, filters, true, false, 2)
+        WatchChecker::new(range, filters, true, false, 2)
     };
-    let tell = |spoil: u8| -> Result<(), Violation> {
-        let filters = Filters { no_put: false, no_delete: spoil == 6 };
+    let deliver = |corruption: u8| -> Result<(), Violation> {
+        let filters = Filters { no_put: false, no_delete: corruption == 6 };
         let mut watch = watch(filters);
         for revision in 2..=5 {
-            let mut told = at(revision);
-            let mut events: Vec<Event> = told.iter().cloned().collect();
-            match (spoil, revision) {
+            let mut received = at(revision);
+            let mut events: Vec<Event> = received.iter().cloned().collect();
+            match (corruption, revision) {
                 (1, 3) => continue,
                 (2, 3) => events.truncate(1),
                 (3, 4) => events[0].kv.value = Bytes::from_static(b"other"),
@@ -70,10 +71,10 @@ pub fn self_check() {
                 (12, 5) => events.push(model.events_at(6)[0].clone()),
                 _ => {}
             }
-            told = refs(revision, events);
-            watch.events(&model, &told)?;
-            if spoil == 11 && revision == 4 {
-                watch.events(&model, &told)?;
+            received = refs(revision, events);
+            watch.events(&model, &received)?;
+            if corruption == 11 && revision == 4 {
+                watch.events(&model, &received)?;
             }
         }
         watch.progress(&model, 6)
@@ -93,15 +94,15 @@ pub fn self_check() {
         "watch-filter",
         "watch-empty",
     ];
-    for (spoil, rule) in (1_u8..).zip(expected) {
-        control(rule, |spoilt| tell(if spoilt { spoil } else { 0 }));
+    for (corruption, rule) in (1_u8..).zip(expected) {
+        control(rule, |corrupt| deliver(if corrupt { corruption } else { 0 }));
     }
     let progress = |revision| -> Checked {
         handed_out(&model, &[WatchOut::Progress { watch_id: 0, revision }])
     };
-    control("watch-uncommitted", |spoilt| progress(if spoilt { 7 } else { 6 }));
+    control("watch-uncommitted", |corrupt| progress(if corrupt { 7 } else { 6 }));
     super::client::self_check();
-    // At a compact revision only the newest change of a key need be left.
+    // At a compact revision, only the last change of each key has to survive.
     let mut model = Model::default();
     let inner = |op| RequestOp::Txn(TxnRequest { success: vec![op], ..TxnRequest::default() });
     let gone = DeleteRangeRequest { range: KeyRange::single("a"), prev_kv: false };
@@ -109,7 +110,7 @@ pub fn self_check() {
     let txn = TxnRequest { success: ops, ..TxnRequest::default() };
     model.apply(&Command::Txn(txn), Term(1)).reply.expect("a put and its delete in one txn");
     let last = refs(2, vec![model.events_at(2)[1].clone()]);
-    let mut watch = Wanted::new(KeyRange::single("a"), Filters::default(), false, false, 2);
+    let mut watch = WatchChecker::new(KeyRange::single("a"), Filters::default(), false, false, 2);
     let early = watch.clone().events(&model, &last).expect_err("half a revision");
     assert_eq!(early.rule, "watch-atomic");
     let compact = CompactRequest { revision: 2, physical: false };

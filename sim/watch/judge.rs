@@ -1,10 +1,9 @@
-//! What a watch must be told, from the committed log alone.
+//! The watch checker, which derives the expected events from the committed Raft log alone.
 //!
-//! A watch is a range, filters and the first revision not seen yet. Everything it is sent is held
-//! against the model's events: in order, each once, none left out, a revision never split, as it
-//! was committed and with the right previous pair. Progress is a promise that nothing is missing
-//! before it; a cancellation for compaction has to be for a compaction that happened and that took
-//! what this watch needed next.
+//! A watch consists of a range, filters and the first revision not yet seen. Its events must match
+//! the model's: in order, exactly once, without gaps, with no revision split, and with the right
+//! `prev_kv`. A progress notification promises that no event up to its revision is missing. A
+//! cancellation for compaction must name a real compaction that removed the watch's next revision.
 
 use crate::model::Model;
 use crate::safety::{Checked, broken, ensure};
@@ -13,32 +12,32 @@ use quorate::types::KeyRange;
 use quorate::types::reply::{Event, EventKind};
 use std::collections::BTreeSet;
 
-/// What one watch asked for and how far it has been told.
+/// A watch's parameters and its position in the event history.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct WatchChecker {
     pub range: KeyRange,
     pub filters: Filters,
     pub prev_kv: bool,
     pub fragment: bool,
-    /// The first revision of which nothing was told: where it would resume.
+    /// The first revision not yet delivered, from which the watch would resume.
     pub next: i64,
-    /// No event is wanted from `next` up to here, exclusive: so that each revision is looked at
-    /// once.
+    /// Revisions in `next..quiet_until` are known to have no matching events. This avoids scanning
+    /// a revision twice.
     quiet_until: i64,
 }
 
-impl Wanted {
+impl WatchChecker {
     pub fn new(
         range: KeyRange,
         filters: Filters,
         prev_kv: bool,
         fragment: bool,
         next: i64,
-    ) -> Wanted {
-        Wanted { range, filters, prev_kv, fragment, next, quiet_until: next }
+    ) -> WatchChecker {
+        WatchChecker { range, filters, prev_kv, fragment, next, quiet_until: next }
     }
 
-    /// From here on: after its creation, or after a compaction took what came before.
+    /// Sets the next expected revision, for example after creation or a compaction.
     pub fn begin_at(&mut self, revision: i64) {
         self.next = revision;
         self.quiet_until = revision;
@@ -52,8 +51,8 @@ impl Wanted {
             }
     }
 
-    /// The wanted events of a revision. At a compact revision only the newest change of each key
-    /// is sure to be left.
+    /// Returns the matching events of `revision`. With `thinned`, returns only the last change of
+    /// each key, which is all that is sure to survive a compaction at that revision.
     fn of_revision<'m>(&self, model: &'m Model, revision: i64, thinned: bool) -> Vec<&'m Event> {
         let events = model.events_at(revision);
         let mut wanted: Vec<&Event> = Vec::new();
@@ -66,7 +65,7 @@ impl Wanted {
         wanted
     }
 
-    /// The first revision below `end` of which this watch has to be told something.
+    /// Returns the first revision below `end` with an event that this watch has yet to receive.
     pub fn owed(&mut self, model: &Model, end: i64) -> Option<i64> {
         let mut revision = self.quiet_until.max(self.next).max(2);
         while revision < end {
@@ -80,7 +79,7 @@ impl Wanted {
         (revision < end).then_some(revision)
     }
 
-    /// One revision's events arrive.
+    /// Checks the received events of one revision.
     pub fn events(&mut self, model: &Model, refs: &EventRefs) -> Checked {
         let revision = refs.revision;
         ensure!(
@@ -100,9 +99,9 @@ impl Wanted {
                 ),
             );
         }
-        let told: Vec<&Event> = refs.iter().collect();
-        ensure!(!told.is_empty(), "watch-empty", "{:?}: nothing at {revision}", self.range);
-        for event in &told {
+        let received: Vec<&Event> = refs.iter().collect();
+        ensure!(!received.is_empty(), "watch-empty", "{:?}: nothing at {revision}", self.range);
+        for event in &received {
             ensure!(
                 event.kv.mod_revision == revision && self.wants(event),
                 "watch-filter",
@@ -119,8 +118,8 @@ impl Wanted {
         }
         let whole = self.of_revision(model, revision, false);
         let same = |expected: &[&Event]| {
-            expected.len() == told.len()
-                && expected.iter().zip(&told).all(|(e, t)| e.kind == t.kind && e.kv == t.kv)
+            expected.len() == received.len()
+                && expected.iter().zip(&received).all(|(e, t)| e.kind == t.kind && e.kv == t.kv)
         };
         let thinned = model
             .was_compacted_at(revision)
@@ -133,17 +132,17 @@ impl Wanted {
         ensure!(
             same(&expected),
             "watch-atomic",
-            "{:?} at revision {revision} is told\n  {told:?}\n  expected {expected:?}",
+            "{:?} at revision {revision} is told\n  {received:?}\n  expected {expected:?}",
             self.range
         );
-        for (expected, told) in expected.iter().zip(&told) {
-            // A previous pair may be gone with a compaction; it is never another one.
+        for (expected, received) in expected.iter().zip(&received) {
+            // A compaction may have removed `prev_kv`, but it must never be wrong.
             let gone = revision - 1 < model.compacted();
             ensure!(
-                told.prev_kv == expected.prev_kv
-                    || told.prev_kv.is_none() && (gone || !self.prev_kv),
+                received.prev_kv == expected.prev_kv
+                    || received.prev_kv.is_none() && (gone || !self.prev_kv),
                 "watch-prev-kv",
-                "{:?} at revision {revision} is told {told:?}, the previous pair was {:?}",
+                "{:?} at revision {revision} is told {received:?}, the previous pair was {:?}",
                 self.range,
                 expected.prev_kv
             );
@@ -152,7 +151,7 @@ impl Wanted {
         Ok(())
     }
 
-    /// Everything up to `revision` is said to have been told.
+    /// Checks a progress notification: all events up to `revision` must have been delivered.
     pub fn progress(&mut self, model: &Model, revision: i64) -> Checked {
         if let Some(missing) = self.owed(model, revision + 1) {
             return broken!(
@@ -169,7 +168,8 @@ impl Wanted {
         Ok(())
     }
 
-    /// It ends because `compacted` is said to have taken what it needed next.
+    /// Checks a cancellation for a compaction at `compacted`, which must have removed the watch's
+    /// next revision.
     pub fn compacted(&mut self, model: &Model, compacted: i64) -> Checked {
         ensure!(
             model.was_compacted_at(compacted) && self.next < compacted,
@@ -183,7 +183,7 @@ impl Wanted {
     }
 }
 
-/// What leaves a member for a watcher: nothing of it may lie ahead of what is committed.
+/// Checks that no watch message leaving a member has a revision beyond the committed one.
 pub fn handed_out(model: &Model, outs: &[WatchOut]) -> Checked {
     for out in outs {
         let (header, newest) = match out {
@@ -205,7 +205,7 @@ pub fn handed_out(model: &Model, outs: &[WatchOut]) -> Checked {
     Ok(())
 }
 
-/// Whether two watches of one stream can be told apart.
+/// Returns whether the watch IDs are distinct.
 pub fn all_different(ids: &[i64]) -> bool {
     ids.iter().collect::<BTreeSet<_>>().len() == ids.len()
 }

@@ -1,12 +1,12 @@
-//! Watches as clients have them: what they ask for, what they are told, and whether it is right.
+//! Simulated watch clients, and the checker for the messages that they receive.
 //!
 //! A watcher is one client with one stream to one member. It creates and cancels watches, reads
-//! fast or slowly, loses its connection and goes on at another member from the last revision it
-//! has seen. The members' side is the product's own hub, driven as in production: by what the
-//! applier publishes and by an upkeep of its own.
+//! quickly or slowly, loses its connection, and resumes at another member from the last revision
+//! that it saw. The server side is the product's watch hub, driven as in production by the apply
+//! worker's events and by periodic maintenance.
 //!
-//! `client` decides, `judge` checks every message against the committed log's events, `control`
-//! spoils messages and must be caught. How messages travel is `world::watches`.
+//! `client` makes the watcher's decisions, `judge` checks every message against the committed
+//! events, and `control` has the checker self-tests. `world::watches` delivers the messages.
 
 mod client;
 mod control;
@@ -19,26 +19,27 @@ pub use judge::handed_out;
 use crate::seed::Seed;
 use crate::text::fields_of;
 
-/// What a seed draws about watching.
+/// The watch parameters that a seed chooses.
 #[derive(Clone, Debug)]
 pub struct WatchPlan {
-    /// Clients that watch; 0 in some seeds.
+    /// Number of watchers; 0 in some seeds.
     pub watchers: u64,
-    /// Watches on one stream, at most.
+    /// Maximum number of watches on one stream.
     pub per_stream: u64,
-    /// Between two decisions of a watcher.
+    /// Mean time between two actions of a watcher.
     pub think_us: u64,
-    /// The hub's buffer per stream.
+    /// Size of the hub's buffer for each stream.
     pub buffer_bytes: usize,
-    /// Records of the feed in one pass of catching up.
+    /// Maximum number of history records read in one catch-up pass.
     pub records: usize,
-    /// What a stream is given at a time, and how many such messages are on their way at most.
+    /// Bytes that a stream takes from the hub per message. `window` is the maximum number of such
+    /// messages in flight.
     pub take_bytes: usize,
     pub window: usize,
     pub progress_ms: u64,
-    /// What a slow watcher needs for one message.
+    /// Mean time that a slow watcher takes to read one message.
     pub slow_us: u64,
-    // Each may be off for a whole seed.
+    // Each of these features may be disabled for a whole seed.
     pub filters: bool,
     pub prev_kv: bool,
     pub past: bool,

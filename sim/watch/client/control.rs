@@ -1,21 +1,21 @@
-//! Negative controls of what a watcher hears about its watches, besides their events.
+//! Checker self-tests for the watch stream protocol: headers, IDs, creation and cancellation.
 
 use super::{Asked, Watch, Watcher};
 use crate::model::Model;
 use crate::plan::Plan;
 use crate::rules::control::control;
 use crate::safety::Checked;
-use crate::watch::judge::Wanted;
+use crate::watch::judge::WatchChecker;
 use quorate::mvcc::watch::{Filters, WatchOut, WatchRefusal};
 use quorate::types::KeyRange;
 
 const ID: i64 = 7;
 
-/// A watcher that has asked for one watch, and not been answered.
+/// Returns a watcher with one unanswered create request.
 fn asking() -> Watcher {
-    let wanted = Wanted::new(KeyRange::single("a"), Filters::default(), true, false, 0);
+    let checker = WatchChecker::new(KeyRange::single("a"), Filters::default(), true, false, 0);
     let mut watcher = Watcher::new(&Plan::new(1), 0);
-    watcher.watches = vec![Some(Watch { wanted, ..Watch::default() })];
+    watcher.watches = vec![Some(Watch { checker, ..Watch::default() })];
     watcher.creating = [(Asked::Watch(0), None)].into();
     watcher
 }
@@ -24,7 +24,7 @@ fn hear(watcher: &mut Watcher, out: WatchOut) -> Checked {
     watcher.hear(&Model::default(), &out, &mut Vec::new()).map(drop)
 }
 
-/// And has been answered.
+/// Returns a watcher with one established watch.
 fn watching() -> Watcher {
     let mut watcher = asking();
     hear(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 }).expect("as asked");
@@ -33,16 +33,16 @@ fn watching() -> Watcher {
 
 pub fn self_check() {
     let progress = |revision| WatchOut::Progress { watch_id: -1, revision };
-    control("watch-header", |spoilt| hear(&mut watching(), progress(if spoilt { 4 } else { 5 })));
-    control("watch-refused", |spoilt| {
+    control("watch-header", |corrupt| hear(&mut watching(), progress(if corrupt { 4 } else { 5 })));
+    control("watch-refused", |corrupt| {
         let mut watcher = asking();
-        let other = if spoilt { WatchRefusal::DuplicateId } else { WatchRefusal::EmptyRange };
+        let other = if corrupt { WatchRefusal::DuplicateId } else { WatchRefusal::EmptyRange };
         watcher.creating = [(Asked::Nonsense(0), Some(other))].into();
         hear(&mut watcher, WatchOut::Refused { reason: WatchRefusal::EmptyRange, revision: 5 })
     });
-    control("watch-created", |spoilt| {
+    control("watch-created", |corrupt| {
         let mut watcher = asking();
-        if spoilt {
+        if corrupt {
             watcher.creating.clear();
         }
         hear(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 })
@@ -54,11 +54,11 @@ pub fn self_check() {
         prev_kv,
         fragment: false,
     };
-    control("watch-flags", |spoilt| hear(&mut watching(), events(ID, !spoilt)));
-    control("watch-id", |spoilt| hear(&mut watching(), events(ID + i64::from(spoilt), true)));
-    control("watch-canceled", |spoilt| {
+    control("watch-flags", |corrupt| hear(&mut watching(), events(ID, !corrupt)));
+    control("watch-id", |corrupt| hear(&mut watching(), events(ID + i64::from(corrupt), true)));
+    control("watch-canceled", |corrupt| {
         let mut watcher = watching();
-        watcher.by_id(ID).expect("it is there").cancelling = !spoilt;
+        watcher.by_id(ID).expect("it is there").cancelling = !corrupt;
         let canceled = WatchOut::Canceled { watch_id: ID, compact_revision: None, revision: 5 };
         hear(&mut watcher, canceled)
     });
