@@ -1,4 +1,5 @@
-//! Histories that the search must accept, and spoilt ones that it must refuse.
+//! Checker self-tests: valid histories that the search must accept, and invalid ones that it must
+//! reject.
 
 use super::Record;
 use crate::history::{Answer, Call};
@@ -74,7 +75,7 @@ fn nothing(revision: i64) -> Answer {
     Answer::Range { reply: RangeReply::default(), revision }
 }
 
-/// Begins (a call) and ends (an answer) in order, by number.
+/// An event of a test history: the begin or end of the call with the given ID.
 #[derive(Clone)]
 enum Do {
     Begin(u64, Call),
@@ -82,9 +83,9 @@ enum Do {
 }
 use Do::{Begin, End};
 
-fn judge(story: Vec<Do>) -> Result<super::Verdict, crate::safety::Violation> {
+fn judge(scenario: Vec<Do>) -> Result<super::Verdict, crate::safety::Violation> {
     let mut record = Record::default();
-    for step in story {
+    for step in scenario {
         match step {
             Begin(id, call) => record.begin(id, G, &call),
             End(id, answer) => record.end(id, &answer),
@@ -141,8 +142,8 @@ pub fn self_check() {
             ]),
         ),
     ];
-    for (name, story) in good {
-        let verdict = judge(story);
+    for (name, scenario) in good {
+        let verdict = judge(scenario);
         assert!(verdict.as_ref().is_ok_and(|v| v.undecided == 0), "{name}: {verdict:?}");
     }
     let bad = vec![
@@ -214,7 +215,7 @@ pub fn self_check() {
             ]),
         ),
     ];
-    for (_, story) in bad {
-        caught("black-box", || judge(story.clone()).map(drop));
+    for (_, scenario) in bad {
+        caught("black-box", || judge(scenario.clone()).map(drop));
     }
 }

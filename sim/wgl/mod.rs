@@ -1,17 +1,17 @@
-//! Linearizability from outside: what clients asked and heard, and nothing else.
+//! A black-box linearizability checker, which uses only the clients' requests and responses.
 //!
-//! The search of Wing and Gong with Lowe's memory of (set of calls done, state): is there an order
-//! of the calls that respects real time and in which every answer is right? It knows no log, no
-//! index and no model of the whole keyspace, so that a mistake there does not hide itself. Calls
-//! are projected to single keys, each a register with its revisions; a call over many keys counts
-//! at each of them, which is sound and a little weaker. A call without an answer may have happened
-//! at any time since, in any way it could, or not at all.
+//! It runs the Wing and Gong search with Lowe's memoization of (set of linearized calls, state),
+//! looking for an order of the calls that respects real time and explains every response. It uses
+//! no Raft log, index or keyspace model, so a bug in those cannot mask a violation. Calls are
+//! projected onto single keys, each modelled as a register with revisions. A multi-key call is
+//! checked separately at each key, which is sound but slightly weaker. An unanswered call may take
+//! effect at any time after it began, in any possible way, or not at all.
 //!
-//! Bounded: a key whose search takes too many steps is undecided, and keys that leases take away
-//! are left out, because no client sees when.
+//! A key whose search takes too many steps is counted as undecided. Keys attached to leases are
+//! skipped, because no client observes when they are deleted.
 //!
-//! `project` makes the calls of one key, `search` orders them, `control` has histories that must
-//! be refused.
+//! `project` extracts the calls of each key, `search` orders them, and `control` has the
+//! self-tests.
 
 mod control;
 mod project;
@@ -27,29 +27,30 @@ use quorate::types::reply::{KeyValue, Reply};
 use quorate::types::{ApiError, GroupId};
 use std::collections::BTreeMap;
 
-/// Steps that one key's search may take.
+/// Maximum number of search steps for one key.
 const STEPS_MAX: u64 = 60_000;
-/// Calls without an answer that one key's search may hold: each may double the work.
+/// Maximum number of unanswered calls on a key that is checked. Each one may double the work.
 const UNKNOWN_MAX: usize = 40;
 
-/// One call as its client saw it. Times are numbers of a common order of begins and ends.
+/// One call as its client saw it. Times are positions in the global sequence of begin and end
+/// events.
 #[derive(Clone, Debug)]
-struct Seen {
+struct RecordedCall {
     group: GroupId,
     call: Call,
     began: u64,
     end: Option<(u64, Answer)>,
 }
 
-/// What all clients saw.
+/// The recorded calls of all clients.
 #[derive(Debug, Default)]
 pub struct Record {
-    calls: Vec<Seen>,
+    calls: Vec<RecordedCall>,
     by_id: BTreeMap<u64, usize>,
     now: u64,
 }
 
-/// What became of the search.
+/// Statistics of a check that found no violation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     pub keys: u64,
@@ -57,7 +58,7 @@ pub struct Verdict {
     pub undecided: u64,
 }
 
-/// A key in one state, as far as it is known: 0 is an unknown revision.
+/// The state of one key. A revision of 0 means unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Register {
     value: Bytes,
@@ -66,25 +67,25 @@ struct Register {
     version: i64,
 }
 
-/// A missing key has version 0.
+/// The search state. A missing key has version 0.
 type State = Register;
 
-/// What one call does to one key, in order.
+/// One observation or change of a key. A call is a sequence of steps.
 #[derive(Clone, Debug)]
 enum Step {
-    /// The pair that was seen, its value too or not.
+    /// The call saw this key-value pair. `value` says whether the response included the value.
     Pair {
         kv: KeyValue,
         value: bool,
     },
     Present,
     Absent,
-    /// A compare that came out so.
+    /// A txn compare with the result `holds`.
     Compare {
         compare: Compare,
         holds: bool,
     },
-    /// `None` keeps the value there is. Revision 0 is not known.
+    /// A put. A `value` of `None` keeps the current value, and a `revision` of 0 means unknown.
     Put {
         value: Option<Bytes>,
         revision: i64,
@@ -92,13 +93,13 @@ enum Step {
     Delete,
 }
 
-/// One call at one key.
+/// One call, projected onto one key.
 #[derive(Clone, Debug)]
 struct Op {
     began: u64,
-    /// `None`: no answer.
+    /// When the response arrived, or `None` if the outcome is unknown.
     ended: Option<u64>,
-    /// One of these is what happened.
+    /// The possible step sequences of the call, of which one took place.
     ways: Vec<Vec<Step>>,
 }
 
@@ -106,7 +107,7 @@ impl Record {
     pub fn begin(&mut self, id: u64, group: GroupId, call: &Call) {
         self.now += 1;
         self.by_id.insert(id, self.calls.len());
-        self.calls.push(Seen { group, call: call.clone(), began: self.now, end: None });
+        self.calls.push(RecordedCall { group, call: call.clone(), began: self.now, end: None });
     }
 
     pub fn end(&mut self, id: u64, answer: &Answer) {
@@ -115,7 +116,7 @@ impl Record {
         self.calls[*at].end = Some((self.now, answer.clone()));
     }
 
-    /// Judges everything that was recorded.
+    /// Checks all recorded calls for linearizability.
     pub fn judge(&self) -> Result<Verdict, Violation> {
         self.revisions_in_order()?;
         let mut verdict = Verdict::default();
@@ -123,9 +124,9 @@ impl Record {
             verdict.keys += 1;
             verdict.calls += ops.len() as u64;
             match search::search(&ops, STEPS_MAX) {
-                search::Found::Order => {}
-                search::Found::Undecided => verdict.undecided += 1,
-                search::Found::None { longest, stuck } => {
+                search::SearchResult::Order => {}
+                search::SearchResult::Undecided => verdict.undecided += 1,
+                search::SearchResult::None { longest, stuck } => {
                     return broken!(
                         "black-box",
                         format!(
@@ -140,41 +141,42 @@ impl Record {
         Ok(verdict)
     }
 
-    /// Headers never fall in real time, and a write's is new.
+    /// Checks that header revisions never decrease in real time, and that each write has a new
+    /// revision.
     fn revisions_in_order(&self) -> Checked {
         let mut ends: Vec<(u64, GroupId, i64)> = Vec::new();
-        for seen in &self.calls {
-            if let Some((ended, answer)) = &seen.end
-                && let Some((revision, _)) = header(&seen.call, answer)
+        for recorded in &self.calls {
+            if let Some((ended, answer)) = &recorded.end
+                && let Some((revision, _)) = header(&recorded.call, answer)
             {
-                ends.push((*ended, seen.group, revision));
+                ends.push((*ended, recorded.group, revision));
             }
         }
         ends.sort_unstable();
         let mut newest: BTreeMap<GroupId, i64> = BTreeMap::new();
         let mut ends = ends.into_iter().peekable();
-        for seen in &self.calls {
-            while let Some((_, group, revision)) = ends.next_if(|(at, ..)| *at < seen.began) {
+        for recorded in &self.calls {
+            while let Some((_, group, revision)) = ends.next_if(|(at, ..)| *at < recorded.began) {
                 let newest = newest.entry(group).or_default();
                 *newest = revision.max(*newest);
             }
-            let Some((_, answer)) = &seen.end else { continue };
-            let Some((revision, wrote)) = header(&seen.call, answer) else { continue };
-            let before = newest.get(&seen.group).copied().unwrap_or(0);
+            let Some((_, answer)) = &recorded.end else { continue };
+            let Some((revision, wrote)) = header(&recorded.call, answer) else { continue };
+            let before = newest.get(&recorded.group).copied().unwrap_or(0);
             ensure!(
                 revision > before || revision == before && !wrote,
                 "black-box",
                 "group {}: {:?} is answered at revision {revision}, {before} had been answered \
                  before it began",
-                seen.group,
-                seen.call
+                recorded.group,
+                recorded.call
             );
         }
         Ok(())
     }
 }
 
-/// The header of a linearizable answer, and whether the call has certainly written.
+/// Returns the header revision of a linearizable response, and whether the call certainly wrote.
 fn header(call: &Call, answer: &Answer) -> Option<(i64, bool)> {
     match answer {
         Answer::Wrote { reply: Ok(reply), revision, .. } => {
@@ -194,7 +196,7 @@ fn header(call: &Call, answer: &Answer) -> Option<(i64, bool)> {
     }
 }
 
-/// Whether an error says that the command changes nothing, now or later.
+/// Returns whether the error guarantees that the command has no effect, now or later.
 fn is_without_effect(error: &ApiError, never: bool) -> bool {
     never
         || is_refusal(error)

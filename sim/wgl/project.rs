@@ -1,6 +1,6 @@
-//! From calls over ranges and txns to what each did to single keys.
+//! Projects range and txn calls onto operations on single keys.
 
-use super::{Op, Seen, Step, UNKNOWN_MAX, is_without_effect};
+use super::{Op, RecordedCall, Step, UNKNOWN_MAX, is_without_effect};
 use crate::history::{Answer, Call};
 use bytes::Bytes;
 use quorate::types::command::{
@@ -10,17 +10,17 @@ use quorate::types::reply::{DeleteRangeReply, RangeReply, Reply, ReplyOp, TxnRep
 use quorate::types::{ApiError, Command, GroupId, KeyRange};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Ways that a txn without an answer may have gone; more are not followed.
+/// Number of possible executions of an unanswered txn above which its compares are ignored.
 const WAYS_MAX: usize = 8;
 
-/// The calls of every key that can be judged.
-pub fn keys(calls: &[Seen]) -> BTreeMap<(GroupId, Bytes), Vec<Op>> {
+/// Returns the operations on each key that can be checked.
+pub fn keys(calls: &[RecordedCall]) -> BTreeMap<(GroupId, Bytes), Vec<Op>> {
     let mut known: BTreeSet<(GroupId, Bytes)> = BTreeSet::new();
     let mut leased: BTreeSet<(GroupId, Bytes)> = BTreeSet::new();
-    for seen in calls {
-        if let Call::Write(command) = &seen.call {
+    for recorded in calls {
+        if let Call::Write(command) = &recorded.call {
             puts_of(command, &mut |put| {
-                let key = (seen.group, put.key.clone());
+                let key = (recorded.group, put.key.clone());
                 if !put.lease.is_none() {
                     leased.insert(key.clone());
                 }
@@ -31,10 +31,10 @@ pub fn keys(calls: &[Seen]) -> BTreeMap<(GroupId, Bytes), Vec<Op>> {
     let mut all = BTreeMap::new();
     for (group, key) in known.difference(&leased) {
         let mut ops = Vec::new();
-        for seen in calls.iter().filter(|seen| seen.group == *group) {
-            if let Some(ways) = ways(seen, key) {
-                let ended = seen.end.as_ref().filter(|end| is_known(&end.1)).map(|end| end.0);
-                ops.push(Op { began: seen.began, ended, ways });
+        for recorded in calls.iter().filter(|recorded| recorded.group == *group) {
+            if let Some(ways) = ways(recorded, key) {
+                let ended = recorded.end.as_ref().filter(|end| is_known(&end.1)).map(|end| end.0);
+                ops.push(Op { began: recorded.began, ended, ways });
             }
         }
         if ops.iter().filter(|op| op.ended.is_none()).count() <= UNKNOWN_MAX {
@@ -68,11 +68,12 @@ fn is_known(answer: &Answer) -> bool {
     }
 }
 
-/// What a call may have done at a key; `None` if it says nothing about it.
-fn ways(seen: &Seen, key: &Bytes) -> Option<Vec<Vec<Step>>> {
-    let answer = seen.end.as_ref().map(|end| &end.1).filter(|answer| is_known(answer));
+/// Returns the possible step sequences of a call on `key`, or `None` if the call neither observes
+/// nor changes the key.
+fn ways(recorded: &RecordedCall, key: &Bytes) -> Option<Vec<Vec<Step>>> {
+    let answer = recorded.end.as_ref().map(|end| &end.1).filter(|answer| is_known(answer));
     let some = |steps: Vec<Step>| (!steps.is_empty()).then(|| vec![steps]);
-    match (&seen.call, answer) {
+    match (&recorded.call, answer) {
         (Call::Write(Command::Put(put)), Some(Answer::Failed { error, .. })) => {
             let missing = *error == ApiError::KeyNotFound && put.key == *key;
             some(if missing { vec![Step::Absent] } else { Vec::new() })
@@ -101,7 +102,7 @@ fn ways(seen: &Seen, key: &Bytes) -> Option<Vec<Vec<Step>>> {
             some(steps)
         }
         (Call::ReadTxn(txn), Some(Answer::ReadTxn { reply, .. }))
-            if !seen.call.is_serializable() =>
+            if !recorded.call.is_serializable() =>
         {
             let mut steps = Vec::new();
             compare_steps(txn, reply, key, &mut steps);
@@ -132,7 +133,8 @@ fn changes(way: &[Step]) -> bool {
     way.iter().any(|step| matches!(step, Step::Put { .. } | Step::Delete))
 }
 
-/// `prev` is what was answered about the previous pair, if there was an answer.
+/// Appends the steps of a put. `prev` is the response's `prev_kv`, or `None` if there was no
+/// response.
 fn put_steps(
     put: &PutRequest,
     prev: Option<Option<&quorate::types::reply::KeyValue>>,
@@ -196,7 +198,8 @@ fn range_steps(request: &RangeRequest, reply: &RangeReply, key: &Bytes, steps: &
     }
 }
 
-/// Compares are decided before anything is written, at every level of the taken path.
+/// Appends the compare steps of a txn and of the nested txns that ran. All compares are evaluated
+/// before any write.
 fn compare_steps(txn: &TxnRequest, reply: &TxnReply, key: &Bytes, steps: &mut Vec<Step>) {
     branch_compares(txn, reply.succeeded, key, steps);
     let ops = if reply.succeeded { &txn.success } else { &txn.failure };
@@ -208,7 +211,7 @@ fn compare_steps(txn: &TxnRequest, reply: &TxnReply, key: &Bytes, steps: &mut Ve
 }
 
 fn branch_compares(txn: &TxnRequest, holds: bool, key: &Bytes, steps: &mut Vec<Step>) {
-    // Which of several has failed nobody knows.
+    // The response does not say which of several compares failed.
     if !holds && txn.compare.len() != 1 {
         return;
     }
@@ -245,7 +248,7 @@ fn txn_steps(
     }
 }
 
-/// Every way a txn may have gone of which nothing was heard.
+/// Returns every possible execution of an unanswered txn on `key`.
 fn unknown_txn(txn: &TxnRequest, key: &Bytes) -> Vec<Vec<Step>> {
     let mut all = Vec::new();
     for (holds, ops) in [(true, &txn.success), (false, &txn.failure)] {
@@ -265,7 +268,8 @@ fn unknown_txn(txn: &TxnRequest, key: &Bytes) -> Vec<Vec<Step>> {
                     let mut more = Vec::new();
                     for way in &ways {
                         for steps in &inner {
-                            // Inner compares are decided with the outer ones, before any write.
+                            // Nested compares are evaluated together with the outer ones, before
+                            // any write.
                             let split = steps
                                 .iter()
                                 .position(|s| !matches!(s, Step::Compare { .. }))
@@ -287,7 +291,7 @@ fn unknown_txn(txn: &TxnRequest, key: &Bytes) -> Vec<Vec<Step>> {
         }));
     }
     if all.len() > WAYS_MAX {
-        // Any of them, then, with no compare to tell them apart.
+        // Drop the compares, so that executions with the same writes can be merged.
         for way in &mut all {
             way.retain(|step| !matches!(step, Step::Compare { .. }));
         }

@@ -1,4 +1,4 @@
-//! The search for an order.
+//! The backtracking search for a linearization of one key's calls.
 
 use super::{Op, State, Step};
 use bytes::Bytes;
@@ -8,17 +8,18 @@ use quorate::types::reply::KeyValue;
 use std::cmp::Ordering;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum SearchResult {
     Order,
     Undecided,
-    /// How many calls fitted at best, and the answered ones that then had to come next.
+    /// No order exists. `longest` is the length of the longest valid prefix, and `stuck` describes
+    /// the answered calls that could not follow it.
     None {
         longest: usize,
         stuck: String,
     },
 }
 
-/// What happens in the list: a call's begin or its end.
+/// A node of the doubly linked list of events: the begin or the end of a call.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     op: usize,
@@ -32,7 +33,7 @@ const NONE: usize = usize::MAX;
 
 struct List {
     entries: Vec<Entry>,
-    /// Where each call's end is; `NONE` without an answer.
+    /// The position in `entries` of each call's end, or `NONE` for an unanswered call.
     ends: Vec<usize>,
 }
 
@@ -88,8 +89,8 @@ impl List {
     }
 }
 
-/// Looks for an order of the calls, beginning with a missing key.
-pub fn search(ops: &[Op], steps_max: u64) -> Found {
+/// Searches for a linearization of `ops`, starting from a missing key.
+pub fn search(ops: &[Op], steps_max: u64) -> SearchResult {
     let mut list = List::new(ops);
     let mut open = ops.iter().filter(|op| op.ended.is_some()).count();
     let mut state = State::default();
@@ -102,19 +103,19 @@ pub fn search(ops: &[Op], steps_max: u64) -> Found {
     while open > 0 {
         steps += 1;
         if steps > steps_max {
-            return Found::Undecided;
+            return SearchResult::Undecided;
         }
         assert!(at != NONE, "an answered call is left, so its end is in the list");
         let entry = list.entries[at];
         if entry.begins {
             let op = &ops[entry.op];
-            let mut went = false;
-            while way < op.ways.len() && !went {
+            let mut advanced = false;
+            while way < op.ways.len() && !advanced {
                 if let Some(next) = run(&op.ways[way], &state) {
                     done[entry.op / 64] |= 1 << (entry.op % 64);
                     if known.insert((done.clone().into_boxed_slice(), next.clone())) {
                         stack.push((at, way, std::mem::replace(&mut state, next)));
-                        went = true;
+                        advanced = true;
                     } else {
                         done[entry.op / 64] &= !(1 << (entry.op % 64));
                     }
@@ -122,7 +123,7 @@ pub fn search(ops: &[Op], steps_max: u64) -> Found {
                 way += 1;
             }
             way = 0;
-            if went {
+            if advanced {
                 list.lift(at);
                 open -= usize::from(op.ended.is_some());
                 at = list.entries[HEAD].next;
@@ -131,13 +132,13 @@ pub fn search(ops: &[Op], steps_max: u64) -> Found {
             }
             continue;
         }
-        // Something has ended that cannot be placed: back to the newest choice.
+        // This is the end of a call that could not be linearized, so backtrack.
         if stack.len() >= longest {
             longest = stack.len();
             stuck = candidates(ops, &list, at);
         }
         let Some((begin, tried, before)) = stack.pop() else {
-            return Found::None { longest, stuck };
+            return SearchResult::None { longest, stuck };
         };
         let op = list.entries[begin].op;
         list.unlift(begin);
@@ -146,10 +147,11 @@ pub fn search(ops: &[Op], steps_max: u64) -> Found {
         state = before;
         (at, way) = (begin, tried + 1);
     }
-    Found::Order
+    SearchResult::Order
 }
 
-/// The calls that stand before the first end: one of them had to come next.
+/// Describes the answered calls that begin before the list entry `end`. One of them had to come
+/// next.
 fn candidates(ops: &[Op], list: &List, end: usize) -> String {
     let mut names = Vec::new();
     let mut at = list.entries[HEAD].next;
@@ -163,7 +165,7 @@ fn candidates(ops: &[Op], list: &List, end: usize) -> String {
     names.join(" or ")
 }
 
-/// The state after one way of a call, if that way can have happened here.
+/// Returns the state after the steps in `way`, or `None` if they are impossible in `state`.
 fn run(way: &[Step], state: &State) -> Option<State> {
     let mut state = state.clone();
     for step in way {
@@ -197,7 +199,7 @@ fn run(way: &[Step], state: &State) -> Option<State> {
     Some(state)
 }
 
-/// What was seen must be what is there; revisions that were not known are now.
+/// Checks that the observed `kv` matches `state`, and fills in revisions that were unknown.
 fn learn(state: &mut State, kv: &KeyValue, value: bool) -> Option<()> {
     let fits = |known: i64, seen: i64| known == 0 || known == seen;
     let same = state.version == kv.version
@@ -212,7 +214,7 @@ fn learn(state: &mut State, kv: &KeyValue, value: bool) -> Option<()> {
     Some(())
 }
 
-/// `None` when it depends on a revision that is not known.
+/// Evaluates a compare. Returns `None` if the result depends on an unknown revision.
 fn compares(compare: &Compare, state: &State) -> Option<bool> {
     let number =
         |known: i64, with: i64| (known != 0 || state.version == 0).then(|| known.cmp(&with));
