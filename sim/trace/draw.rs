@@ -1,11 +1,11 @@
-//! The story as the data of a picture: one JSON object, as small as it can be without a
-//! compressor. Texts are listed once and named by number; events are arrays whose first item is
-//! their kind. `viewer/data.js` reads what this file writes, in the same order of fields.
+//! Encodes the event log as one compact JSON object for the timeline viewer. Strings are stored
+//! once and referenced by index. Each event is an array whose first item is its kind.
+//! `viewer/data.js` reads this format, and depends on the order of the fields.
 //!
-//! The size is bounded: whole `Debug` texts are given for the newest events only, and when the
-//! rest is still too much the oldest events stay out, landmarks last.
+//! The size is bounded. Only the newest events include their full `Debug` text. If the data is
+//! still too large, the oldest events are omitted, and landmarks are the last to go.
 
-use super::story::{CallStory, Copy, Event, Last, LogTerms, Row, Story, What};
+use super::story::{CallRecord, FrameCopy, Event, Last, LogTerms, Row, EventLog, EventKind};
 use super::{text, words};
 use quorate::multiraft::NodeMessage;
 use quorate::types::ConfState;
@@ -17,15 +17,15 @@ const DEBUG_BYTES_MAX: usize = 1_200_000;
 const DEBUG_ONE_MAX: usize = 1_500;
 const TEXT_ONE_MAX: usize = 600;
 
-/// Texts by number.
+/// A table of interned strings.
 #[derive(Default)]
-struct Texts {
+struct StringTable {
     numbers: BTreeMap<String, usize>,
     all: Vec<String>,
     bytes: usize,
 }
 
-impl Texts {
+impl StringTable {
     fn number(&mut self, text: &str) -> usize {
         if let Some(number) = self.numbers.get(text) {
             return *number;
@@ -38,12 +38,12 @@ impl Texts {
     }
 }
 
-struct Sheet {
-    texts: Texts,
+struct Encoder {
+    texts: StringTable,
     debug_left: usize,
 }
 
-impl Sheet {
+impl Encoder {
     fn text(&mut self, text: &str) -> usize {
         match text.char_indices().nth(TEXT_ONE_MAX) {
             None => self.texts.number(text),
@@ -51,7 +51,8 @@ impl Sheet {
         }
     }
 
-    /// The whole of a value, or -1 when the room for such texts is used up.
+    /// Interns a value's `Debug` text and returns its index, or -1 if the budget for such texts is
+    /// used up.
     fn debug(&mut self, make: impl FnOnce() -> String) -> i64 {
         if self.debug_left == 0 {
             return -1;
@@ -65,33 +66,33 @@ impl Sheet {
     fn event(&mut self, event: &Event) -> String {
         let at = event.at_us;
         match &event.what {
-            What::Note(text) => format!("[0,{at},{}]", self.text(text)),
-            What::Message { copy, until_us, fate } => {
+            EventKind::Note(text) => format!("[0,{at},{}]", self.text(text)),
+            EventKind::Message { copy, until_us, fate } => {
                 let fate = self.text(fate.words());
                 self.message(at, *until_us, copy, fate)
             }
-            What::Work { m, work, began_us, text } => {
+            EventKind::Work { m, work, began_us, text } => {
                 let (work, text) = (self.text(work), self.text(text));
                 format!("[2,{began_us},{at},{m},{work},{text}]")
             }
-            What::Call(call) => self.call(at, call),
-            What::Commit { m, group, at: (index, term), text, revision } => {
+            EventKind::Call(call) => self.call(at, call),
+            EventKind::Commit { m, group, at: (index, term), text, revision } => {
                 let text = self.text(text);
                 format!("[4,{at},{m},{group},{index},{term},{text},{revision}]")
             }
-            What::State { m, group, row, turn } => {
+            EventKind::State { m, group, row, is_key_event } => {
                 let row = self.row(row);
-                format!("[5,{at},{m},{group},{},{row}]", u8::from(*turn))
+                format!("[5,{at},{m},{group},{},{row}]", u8::from(*is_key_event))
             }
-            What::Client { c, text } => format!("[6,{at},{c},{}]", self.text(text)),
+            EventKind::Client { c, text } => format!("[6,{at},{c},{}]", self.text(text)),
         }
     }
 
-    fn message(&mut self, at: u64, until: u64, copy: &Copy, fate: usize) -> String {
+    fn message(&mut self, at: u64, until: u64, copy: &FrameCopy, fate: usize) -> String {
         let mut parts = String::new();
         if let NodeMessage::Raft(messages) = &*copy.what {
             for (i, m) in messages.iter().enumerate() {
-                let (from, to) = words::reach(&m.body);
+                let (from, to) = words::index_range(&m.body);
                 let kind = self.text(m.body.name());
                 let comma = if i > 0 { "," } else { "" };
                 let (group, term) = (m.group, m.term);
@@ -111,10 +112,10 @@ impl Sheet {
         format!("[1,{at},{until},{from},{to},{fate},{fault},[{parts}],{debug}]")
     }
 
-    fn call(&mut self, at: u64, call: &CallStory) -> String {
-        let asked = self.text(&words::call(&call.call));
+    fn call(&mut self, at: u64, call: &CallRecord) -> String {
+        let request = self.text(&words::call(&call.call));
         let number = |time: Option<u64>| time.map_or(-1, |us| us as i64);
-        let (end, heard, fate, index, revision) = match &call.end {
+        let (end, result, fate, index, revision) = match &call.end {
             Some((end, h)) => {
                 let fate = if h.ok { 1 } else { 2 };
                 (*end as i64, self.text(&h.text), fate, h.index.0, h.revision)
@@ -129,13 +130,14 @@ impl Sheet {
         });
         let (arrived, answered) = (number(call.arrived_us), number(call.answered_us));
         format!(
-            "[3,{at},{arrived},{answered},{end},{},{},{},{},{asked},{heard},{fate},{index},\
+            "[3,{at},{arrived},{answered},{end},{},{},{},{},{request},{result},{fate},{index},\
              {revision},{write},{serial},{debug}]",
             call.c, call.m, call.group, call.id
         )
     }
 
-    /// role, term, vote, leader, start, last, persisted, commit, applied, configuration.
+    /// Encodes a Raft status as an array: role, term, vote, leader, start, last, persisted, commit,
+    /// applied, configuration.
     fn row(&mut self, row: &Row) -> String {
         let role = self.text(text::role_word(row.role));
         let (vote, leader) = (self.text(&id(row.vote)), self.text(&id(row.leader)));
@@ -170,43 +172,43 @@ fn log(log: &LogTerms) -> String {
     format!("[{},[{}],{}]", log.start, runs.join(","), log.last)
 }
 
-/// JSON of a text; every `<` is spelt as an escape, so that nothing in it can end the script
-/// element that it will stand in.
+/// Returns `text` as a JSON string. Every `<` is escaped, so that the text cannot close the
+/// enclosing script element.
 pub fn quoted(text: &str) -> String {
     let json = serde_json::to_string(text).unwrap_or_else(|_| "\"\"".to_owned());
     json.replace('<', "\\u003c")
 }
 
-pub fn data(story: &Story, now_us: u64, last: &Last) -> String {
-    let mut sheet = Sheet { texts: Texts::default(), debug_left: DEBUG_BYTES_MAX };
+pub fn data(event_log: &EventLog, now_us: u64, last: &Last) -> String {
+    let mut encoder = Encoder { texts: StringTable::default(), debug_left: DEBUG_BYTES_MAX };
     let mut events = Vec::new();
     let mut bytes = 0;
-    let mut left_out = story.dropped();
-    for event in story.events().rev() {
-        let landmark = matches!(event.what, What::Note(_) | What::State { turn: true, .. });
-        let room = if landmark { EVENT_BYTES_MAX + 500_000 } else { EVENT_BYTES_MAX };
-        if bytes + sheet.texts.bytes > room + DEBUG_BYTES_MAX {
+    let mut left_out = event_log.dropped();
+    for event in event_log.events().rev() {
+        let landmark = matches!(event.what, EventKind::Note(_) | EventKind::State { is_key_event: true, .. });
+        let budget = if landmark { EVENT_BYTES_MAX + 500_000 } else { EVENT_BYTES_MAX };
+        if bytes + encoder.texts.bytes > budget + DEBUG_BYTES_MAX {
             left_out += 1;
             continue;
         }
-        let line = sheet.event(event);
+        let line = encoder.event(event);
         bytes += line.len() + 2;
         events.push(line);
     }
     events.reverse();
-    let bars: Vec<String> = story
+    let bars: Vec<String> = event_log
         .bars()
         .map(|(bar, from, to)| {
             let end = to.map_or(-1, |us| us as i64);
-            format!("[{},{},{},{from},{end}]", sheet.text(bar.name), bar.from, bar.to)
+            format!("[{},{},{},{from},{end}]", encoder.text(bar.name), bar.from, bar.to)
         })
         .collect();
     let replicas: Vec<String> = last
         .replicas
         .iter()
         .map(|r| {
-            let condition = sheet.text(r.condition);
-            let row = r.row.as_ref().map_or("null".to_owned(), |row| sheet.row(row));
+            let condition = encoder.text(r.condition);
+            let row = r.row.as_ref().map_or("null".to_owned(), |row| encoder.row(row));
             let state = r
                 .state
                 .map_or("null".to_owned(), |(index, hash)| format!("[{index},\"{hash:016x}\"]"));
@@ -216,7 +218,7 @@ pub fn data(story: &Story, now_us: u64, last: &Last) -> String {
     let committed: Vec<String> =
         last.committed.iter().map(|(group, l)| format!("[{group},{}]", log(l))).collect();
     let nodes: Vec<String> = last.nodes.iter().map(|n| quoted(&n.to_string())).collect();
-    let texts: Vec<String> = sheet.texts.all.iter().map(|t| quoted(t)).collect();
+    let texts: Vec<String> = encoder.texts.all.iter().map(|t| quoted(t)).collect();
     format!(
         "{{\"end\":{now_us},\"nodes\":[{}],\"clients\":{},\"watchers\":{},\"groups\":{},\"election\":{},\
          \"leftOut\":{left_out},\n\"replicas\":[{}],\n\"committed\":[{}],\n\"bars\":[{}],\n\

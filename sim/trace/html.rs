@@ -1,14 +1,14 @@
-//! The picture as one file: markup, style, script and data, nothing from anywhere else.
+//! Builds the timeline as one self-contained HTML file with markup, style, script and data.
 //!
-//! The three are kept as files of their own (in `viewer/`) and joined here; the
-//! data stands in script elements of a type that no browser runs.
+//! The markup, style and script are separate files in `viewer/`, and are joined here. The data is
+//! embedded in script elements of a type that browsers do not execute.
 
 use super::draw::quoted;
 use crate::safety::Violation;
 
 const PAGE: &str = include_str!("viewer/page.html");
 const STYLE: &str = include_str!("viewer/style.css");
-/// One script in pieces: what the page carries, the drawing of it, the panels, the hands.
+/// The viewer's script, concatenated from its modules for data, drawing, panels and input handling.
 const SCRIPT: &str = concat!(
     include_str!("viewer/data.js"),
     include_str!("viewer/sheet.js"),
@@ -18,10 +18,10 @@ const SCRIPT: &str = concat!(
     include_str!("viewer/main.js"),
 );
 
-/// No picture is larger.
+/// Maximum size of a timeline page.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
-/// What the page says of the run besides its story.
+/// The information about a run that the page shows besides its events.
 pub struct Caption<'a> {
     pub seed: &'a str,
     pub violation: Option<&'a Violation>,
@@ -29,7 +29,7 @@ pub struct Caption<'a> {
     pub replay: &'a str,
 }
 
-pub fn page(caption: &Caption<'_>, story: &str) -> String {
+pub fn page(caption: &Caption<'_>, data: &str) -> String {
     let violation = match caption.violation {
         Some(v) => format!("{{\"rule\":{},\"detail\":{}}}", quoted(v.rule), quoted(&v.detail)),
         None => "null".to_owned(),
@@ -40,12 +40,12 @@ pub fn page(caption: &Caption<'_>, story: &str) -> String {
         quoted(caption.plan),
         quoted(caption.replay)
     );
-    let mut out = String::with_capacity(story.len() + PAGE.len() + STYLE.len() + SCRIPT.len());
+    let mut out = String::with_capacity(data.len() + PAGE.len() + STYLE.len() + SCRIPT.len());
     let mut rest = PAGE;
     for (mark, text) in [
         ("/*STYLE*/", STYLE),
         ("/*HEAD*/", head.as_str()),
-        ("/*STORY*/", story),
+        ("/*STORY*/", data),
         ("/*SCRIPT*/", SCRIPT),
     ] {
         let (before, after) = rest.split_once(mark).expect("the page has each mark, in this order");
@@ -56,7 +56,7 @@ pub fn page(caption: &Caption<'_>, story: &str) -> String {
     out + rest
 }
 
-/// The data that a page carries, as the browser would read it.
+/// Extracts the JSON in the script element `id` from a page, as a browser would read it.
 pub fn embedded(page: &str, id: &str) -> Result<serde_json::Value, String> {
     let open = format!("<script type=\"application/json\" id=\"{id}\">");
     let (_, rest) = page.split_once(&open).ok_or(format!("no element {id}"))?;
@@ -64,30 +64,31 @@ pub fn embedded(page: &str, id: &str) -> Result<serde_json::Value, String> {
     serde_json::from_str(json).map_err(|error| format!("{id}: {error}"))
 }
 
-/// Whether the picture of a failed run has in it what somebody will look for.
-pub fn shows(seed: &str, violation: &Violation, story: &str) -> Result<(), String> {
+/// Checks that the timeline of a failed run contains the violation, the replicas and the main kinds
+/// of events, and is not too large.
+pub fn check_page(seed: &str, violation: &Violation, data: &str) -> Result<(), String> {
     let caption = Caption { seed, violation: Some(violation), plan: "", replay: "" };
-    let page = page(&caption, story);
-    let (head, story) = (embedded(&page, "head")?, embedded(&page, "story")?);
-    let told = |what: bool, which: &str| if what { Ok(()) } else { Err(which.to_owned()) };
-    told(head["violation"]["rule"] == violation.rule, "the rule")?;
-    told(head["violation"]["detail"] == violation.detail.as_str(), "the detail")?;
-    let items = |name: &str| story[name].as_array().map_or(0, Vec::len);
-    told(items("replicas") > 0 && items("texts") > 0, "the replicas")?;
+    let page = page(&caption, data);
+    let (head, data) = (embedded(&page, "head")?, embedded(&page, "story")?);
+    let require = |what: bool, which: &str| if what { Ok(()) } else { Err(which.to_owned()) };
+    require(head["violation"]["rule"] == violation.rule, "the rule")?;
+    require(head["violation"]["detail"] == violation.detail.as_str(), "the detail")?;
+    let items = |name: &str| data[name].as_array().map_or(0, Vec::len);
+    require(items("replicas") > 0 && items("texts") > 0, "the replicas")?;
     for kind in [1, 2, 3, 4, 5] {
-        let events = story["events"].as_array().ok_or("the events")?;
-        told(events.iter().any(|e| e[0] == kind), &format!("events of kind {kind}"))?;
+        let events = data["events"].as_array().ok_or("the events")?;
+        require(events.iter().any(|e| e[0] == kind), &format!("events of kind {kind}"))?;
     }
-    told(page.len() < PAGE_BYTES_MAX, &format!("{} bytes are too many", page.len()))
+    require(page.len() < PAGE_BYTES_MAX, &format!("{} bytes are too many", page.len()))
 }
 
-/// Negative control: texts that would break out of the page arrive as they were.
+/// Checks that strings which could break out of the page's markup survive unchanged.
 pub fn self_check() {
     let nasty = "</script><script>alert(1)</script><!-- \u{2028} \"\\ \u{1} ü";
     let violation = Violation { rule: "canary", detail: nasty.to_owned() };
     let caption = Caption { seed: "7", violation: Some(&violation), plan: nasty, replay: nasty };
-    let story = format!("{{\"texts\":[{}]}}", quoted(nasty));
-    let page = page(&caption, &story);
+    let data = format!("{{\"texts\":[{}]}}", quoted(nasty));
+    let page = page(&caption, &data);
     assert_eq!(page.matches("</script>").count(), 3, "an element of the page ends where it should");
     let head = embedded(&page, "head").expect("the caption is JSON");
     assert_eq!(head["violation"]["detail"], nasty);

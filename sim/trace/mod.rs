@@ -1,12 +1,12 @@
-//! The history of one seed as a number and, on demand, as a story: lines of text and a picture.
+//! The trace of one run: a hash and, on demand, an event log for the text and timeline views.
 //!
-//! Every event is folded into one hash: two runs of a seed played the same history exactly when
-//! their hashes agree. The story is built only when somebody will look at it, from what the world
-//! tells on the way; nothing in it reaches the hash, and nothing here decides anything.
+//! Every event is mixed into one hash, so two runs of a seed were identical exactly when their
+//! hashes agree. The event log (`EventLog`) is recorded only in verbose runs. It affects neither
+//! the hash nor any decision.
 //!
-//! To tell of something new, two calls are enough: `note` for a line (one that begins with a
-//! member's number is drawn in that member's lane), `client` for a mark in a client's lane. A fault
-//! that lasts needs no call at all when `World::standing` can see that it stands.
+//! To trace something new, call `note` for a line of text or `client` for a mark in a client's row.
+//! A note that begins with a member's number is drawn in that member's row. A lasting fault needs
+//! no call if `World::standing` can see that it is active.
 
 mod draw;
 pub mod html;
@@ -21,18 +21,18 @@ use crate::history::{Call, CallId};
 use quorate::multiraft::NodeMessage;
 use quorate::types::{GroupId, LogIndex, Term};
 use std::rc::Rc;
-use story::{CallStory, Copy, Heard, Story, What};
+use story::{CallRecord, FrameCopy, CallResult, EventLog, EventKind};
 
 pub struct Trace {
     hash: u64,
     events: u64,
-    story: Option<Box<Story>>,
+    event_log: Option<Box<EventLog>>,
 }
 
 impl Trace {
     pub fn new(verbose: bool) -> Trace {
-        let story = verbose.then(Box::default);
-        Trace { hash: NOTHING_YET, events: 0, story }
+        let event_log = verbose.then(Box::default);
+        Trace { hash: EMPTY_HASH, events: 0, event_log }
     }
 
     pub fn word(&mut self, word: u64) {
@@ -43,33 +43,35 @@ impl Trace {
         self.word(hash_bytes(bytes));
     }
 
-    /// One event of the world: its time and its kind.
+    /// Counts an event, and mixes its time and kind into the hash.
     pub fn event(&mut self, now_us: u64, kind: u64) {
         self.events += 1;
         self.word(now_us);
         self.word(kind);
     }
 
-    /// Whether anybody will look: what costs something to say is said only then.
+    /// Returns whether the event log is recorded. Callers use this to skip expensive formatting.
     pub fn is_on(&self) -> bool {
-        self.story.is_some()
+        self.event_log.is_some()
     }
 
-    /// A line of the story. One that begins with a member's number is about that member.
+    /// Adds a line to the event log. A line that begins with a member's number is attributed to
+    /// that member.
     pub fn note(&mut self, now_us: u64, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
-            story.push(now_us, What::Note(line()));
+        if let Some(event_log) = &mut self.event_log {
+            event_log.push(now_us, EventKind::Note(line()));
         }
     }
 
-    /// Something that a client saw at one moment: an event of a watch, a change of member.
+    /// Records something that client `c` saw, such as a watch event or a switch to another member.
     pub fn client(&mut self, now_us: u64, c: usize, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
-            story.push(now_us, What::Client { c, text: line() });
+        if let Some(event_log) = &mut self.event_log {
+            event_log.push(now_us, EventKind::Client { c, text: line() });
         }
     }
 
-    /// A frame that leaves. The number names it in `met`; 0 when nobody looks.
+    /// Records a sent frame. Returns the event number to pass to `met`, or 0 if the event log is
+    /// off.
     pub fn sent(
         &mut self,
         now_us: u64,
@@ -78,67 +80,68 @@ impl Trace {
         copy: Option<Fault>,
         arrives_us: u64,
     ) -> u64 {
-        let Some(story) = &mut self.story else { return 0 };
-        let copy = Copy { from: way.0, to: way.1, fault: copy, what: what.clone() };
-        story.push(now_us, What::Message { copy, until_us: arrives_us, fate: Fate::Flying })
+        let Some(event_log) = &mut self.event_log else { return 0 };
+        let copy = FrameCopy { from: way.0, to: way.1, fault: copy, what: what.clone() };
+        event_log.push(now_us, EventKind::Message { copy, until_us: arrives_us, fate: Fate::Flying })
     }
 
-    /// What became of a frame.
+    /// Records whether the frame with event number `number` arrived or was lost.
     pub fn met(&mut self, number: u64, now_us: u64, end: Fate) {
-        if let Some(story) = &mut self.story
-            && let Some(What::Message { until_us, fate, .. }) = story.find(number)
+        if let Some(event_log) = &mut self.event_log
+            && let Some(EventKind::Message { until_us, fate, .. }) = event_log.find(number)
         {
             (*until_us, *fate) = (now_us, end);
         }
     }
 
-    /// A piece of work of one of a member's lanes is on the calendar.
+    /// Records that a job of one of member `m`'s workers has been scheduled.
     pub fn work_begins(&mut self, now_us: u64, m: usize, work: &'static str) {
-        if let Some(story) = &mut self.story {
-            story.begin_work(now_us, m, work);
+        if let Some(event_log) = &mut self.event_log {
+            event_log.begin_work(now_us, m, work);
         }
     }
     pub fn work_ends(&mut self, now_us: u64, m: usize, work: &'static str, text: String) {
-        if let Some(story) = &mut self.story {
-            let began_us = story.end_work(m, work).unwrap_or(now_us);
-            story.push(now_us, What::Work { m, work, began_us, text });
+        if let Some(event_log) = &mut self.event_log {
+            let began_us = event_log.end_work(m, work).unwrap_or(now_us);
+            event_log.push(now_us, EventKind::Work { m, work, began_us, text });
         }
     }
 
     pub fn call(&mut self, now_us: u64, c: usize, m: usize, group: GroupId, id: CallId, w: &Call) {
-        if let Some(story) = &mut self.story {
+        if let Some(event_log) = &mut self.event_log {
             let (call, arrived_us, answered_us, end) = (w.clone(), None, None, None);
-            story.begin_call(
+            event_log.begin_call(
                 now_us,
-                CallStory { c, m, group, id, call, arrived_us, answered_us, end },
+                CallRecord { c, m, group, id, call, arrived_us, answered_us, end },
             );
         }
     }
-    /// The call has reached its member.
+    /// Records that the call has reached its member.
     pub fn call_arrives(&mut self, now_us: u64, id: CallId) {
-        if let Some(call) = self.story.as_mut().and_then(|s| s.open_call(id)) {
+        if let Some(call) = self.event_log.as_mut().and_then(|s| s.open_call(id)) {
             call.arrived_us.get_or_insert(now_us);
         }
     }
-    /// The member has answered it.
+    /// Records that the member has sent the call's response.
     pub fn call_leaves(&mut self, now_us: u64, id: CallId) {
-        if let Some(call) = self.story.as_mut().and_then(|s| s.open_call(id)) {
+        if let Some(call) = self.event_log.as_mut().and_then(|s| s.open_call(id)) {
             call.answered_us.get_or_insert(now_us);
         }
     }
-    /// The client has heard the answer.
+    /// Records that the client has received the call's response.
     pub fn call_ends(&mut self, now_us: u64, id: CallId, answer: &crate::history::Answer) {
-        if let Some(story) = &mut self.story {
-            story.end_call(now_us, id, Heard::of(answer));
+        if let Some(event_log) = &mut self.event_log {
+            event_log.end_call(now_us, id, CallResult::of(answer));
         }
     }
     pub fn call_given_up(&mut self, now_us: u64, id: CallId) {
-        if let Some(story) = &mut self.story {
-            story.end_call(now_us, id, Heard::given_up());
+        if let Some(event_log) = &mut self.event_log {
+            event_log.end_call(now_us, id, CallResult::given_up());
         }
     }
 
-    /// An entry is applied for the first time: from here on it is in the history.
+    /// Records that member `m` is the first to apply an entry, which adds the entry to the
+    /// committed history.
     pub fn commit(
         &mut self,
         now_us: u64,
@@ -147,23 +150,23 @@ impl Trace {
         at: (LogIndex, Term),
         text: impl FnOnce() -> (String, i64),
     ) {
-        if let Some(story) = &mut self.story {
+        if let Some(event_log) = &mut self.event_log {
             let (text, revision) = text();
-            story.push(now_us, What::Commit { m, group, at, text, revision });
+            event_log.push(now_us, EventKind::Commit { m, group, at, text, revision });
         }
     }
 
-    /// What a replica says of itself, whenever it may have changed.
+    /// Records a replica's Raft status, if it has changed.
     pub fn state(&mut self, now_us: u64, m: usize, group: GroupId, row: Row) {
-        if let Some(story) = &mut self.story {
-            story.state(now_us, m, group, row);
+        if let Some(event_log) = &mut self.event_log {
+            event_log.state(now_us, m, group, row);
         }
     }
 
-    /// The faults that stand at this moment.
+    /// Records the set of faults that are currently active.
     pub fn standing(&mut self, now_us: u64, now: &[Standing]) {
-        if let Some(story) = &mut self.story {
-            story.standing(now_us, now);
+        if let Some(event_log) = &mut self.event_log {
+            event_log.standing(now_us, now);
         }
     }
 
@@ -174,27 +177,29 @@ impl Trace {
         self.events
     }
 
-    /// The whole story, as lines of text and otherwise; empty when nobody was to look.
-    pub fn take_story(&mut self, now_us: u64, last: Last) -> (Vec<String>, Told) {
-        let Some(story) = self.story.take() else { return Default::default() };
-        let (lines, turns) = text::lines(&story);
-        (lines, Told { turns, picture: draw::data(&story, now_us, &last) })
+    /// Takes the event log, and returns its text lines and its other renderings. Both are empty if
+    /// the event log is off.
+    pub fn take_story(&mut self, now_us: u64, last: Last) -> (Vec<String>, Renderings) {
+        let Some(event_log) = self.event_log.take() else { return Default::default() };
+        let (lines, key_lines) = text::lines(&event_log);
+        (lines, Renderings { key_lines, timeline: draw::data(&event_log, now_us, &last) })
     }
 }
 
-/// A story as it can be handed on, besides its lines (`text::HEAD`).
+/// The renderings of an event log other than its full text (whose columns are `text::HEAD`).
 #[derive(Debug, Default)]
-pub struct Told {
-    /// Those of the lines where somebody's state took a turn.
-    pub turns: Vec<String>,
-    /// JSON for `html::page`.
-    pub picture: String,
+pub struct Renderings {
+    /// The text lines of the key events: notes, commits, and changes of role, term, leader or
+    /// configuration.
+    pub key_lines: Vec<String>,
+    /// The timeline's JSON data, for `html::page`.
+    pub timeline: String,
 }
 
-/// The hash of a history in which nothing has happened.
-pub const NOTHING_YET: u64 = 0x6a09_e667_f3bc_c908;
+/// The hash of an empty trace.
+pub const EMPTY_HASH: u64 = 0x6a09_e667_f3bc_c908;
 
-/// The history goes on.
+/// Mixes `word` into the trace hash.
 pub fn fold(hash: u64, word: u64) -> u64 {
     let wide = u128::from(hash.rotate_left(23) ^ word) * 0x9e37_79b9_7f4a_7c15_u128;
     (wide as u64) ^ ((wide >> 64) as u64) ^ 0x2545_f491_4f6c_dd1d

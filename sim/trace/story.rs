@@ -1,8 +1,8 @@
-//! What is remembered of a run for whoever wants to look at it: the newest events in a ring, and
-//! of the older ones those that a reader needs as landmarks.
+//! The event log of a run: the newest events in a ring buffer, and older landmark events that help
+//! a reader to navigate.
 //!
-//! Events are kept as values, not as text: most of them are never read, and the words are made at
-//! the end. The memory is bounded whatever the run does.
+//! Events are stored as values and formatted at the end, because most are never read. Memory use is
+//! bounded for any run.
 
 use crate::faults::Fault;
 use crate::history::{Answer, Call, CallId};
@@ -13,27 +13,27 @@ use quorate::types::{ConfState, GroupId, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-/// Newest events that are kept, of whatever kind.
+/// Capacity of the ring buffer of recent events.
 const EVENTS_MAX: usize = 50_000;
-/// Landmarks that are kept of what the ring has dropped.
+/// Maximum number of landmark events kept after they leave the ring buffer.
 const LANDMARKS_MAX: usize = 20_000;
 const BARS_MAX: usize = 5_000;
 
-/// What became of a frame.
+/// The delivery outcome of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It had not arrived when the run ended.
+    /// The frame was still in flight when the run ended.
     Flying,
     Arrived,
-    /// There was no connection to send it on.
+    /// The sender had no connection to the receiver.
     Unconnected,
-    /// A fault took it.
+    /// A fault dropped the frame.
     Lost(Fault),
-    /// The link lost its group or its class, or the sender's outbox was full.
+    /// The link dropped messages of this group or class, or the sender's outbox was full.
     Sifted,
-    /// Nobody was there.
+    /// The receiver was down.
     Down,
-    /// The process it was sent to is gone.
+    /// The receiver restarted after the frame was sent.
     Reset,
 }
 
@@ -51,31 +51,31 @@ impl Fate {
     }
 }
 
-/// One copy of a frame.
+/// One transmission of a frame: the original or a duplicate.
 #[derive(Clone, Debug)]
-pub struct Copy {
+pub struct FrameCopy {
     pub from: usize,
     pub to: usize,
-    /// The fault that made it, if it is not the original.
+    /// The fault that created this duplicate, or `None` for the original.
     pub fault: Option<Fault>,
     pub what: Rc<NodeMessage>,
 }
 
-/// How a call ended for its client.
+/// The result of a call, as its client saw it.
 #[derive(Clone, Debug)]
-pub struct Heard {
+pub struct CallResult {
     pub text: String,
     pub ok: bool,
-    /// Where in the log it says that it happened, or at which revision it read.
+    /// The log index of a write, or zero for other results.
     pub index: LogIndex,
     pub revision: i64,
     pub debug: String,
 }
 
-impl Heard {
-    pub fn of(answer: &Answer) -> Heard {
+impl CallResult {
+    pub fn of(answer: &Answer) -> CallResult {
         let (index, revision) = words::position(answer);
-        Heard {
+        CallResult {
             text: words::answer(answer),
             ok: !matches!(answer, Answer::Failed { .. }),
             index,
@@ -83,14 +83,14 @@ impl Heard {
             debug: format!("{answer:?}"),
         }
     }
-    pub fn given_up() -> Heard {
+    pub fn given_up() -> CallResult {
         let text = "gives up".to_owned();
-        Heard { text, ok: false, index: LogIndex::ZERO, revision: 0, debug: String::new() }
+        CallResult { text, ok: false, index: LogIndex::ZERO, revision: 0, debug: String::new() }
     }
 }
 
 #[derive(Clone, Debug)]
-pub struct CallStory {
+pub struct CallRecord {
     pub c: usize,
     pub m: usize,
     pub group: GroupId,
@@ -98,10 +98,10 @@ pub struct CallStory {
     pub call: Call,
     pub arrived_us: Option<u64>,
     pub answered_us: Option<u64>,
-    pub end: Option<(u64, Heard)>,
+    pub end: Option<(u64, CallResult)>,
 }
 
-/// What a replica says of itself at one moment.
+/// A replica's Raft status at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Row {
     pub role: Role,
@@ -117,56 +117,56 @@ pub struct Row {
 }
 
 impl Row {
-    /// Whether the story took a turn here, and did not only go on.
-    fn is_turn(&self, before: &Row) -> bool {
+    /// Returns whether the role, term, leader or configuration differs from `before`.
+    fn is_transition(&self, before: &Row) -> bool {
         (self.role, self.term, self.leader) != (before.role, before.term, before.leader)
             || self.conf != before.conf
     }
 }
 
-/// A fault that stands: its name, and the member it is on or the link it is on.
+/// An active fault: its name, and the member or link that it affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Standing {
     pub name: &'static str,
     pub from: usize,
-    /// The same as `from` for what is no link.
+    /// Equal to `from` for a fault that affects a member instead of a link.
     pub to: usize,
 }
 
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum EventKind {
     Note(String),
     Client { c: usize, text: String },
-    Message { copy: Copy, until_us: u64, fate: Fate },
+    Message { copy: FrameCopy, until_us: u64, fate: Fate },
     Work { m: usize, work: &'static str, began_us: u64, text: String },
-    Call(Box<CallStory>),
+    Call(Box<CallRecord>),
     Commit { m: usize, group: GroupId, at: (LogIndex, Term), text: String, revision: i64 },
-    State { m: usize, group: GroupId, row: Box<Row>, turn: bool },
+    State { m: usize, group: GroupId, row: Box<Row>, is_key_event: bool },
 }
 
-impl What {
+impl EventKind {
     fn is_landmark(&self) -> bool {
-        matches!(self, What::Note(_) | What::Client { .. } | What::State { turn: true, .. })
+        matches!(self, EventKind::Note(_) | EventKind::Client { .. } | EventKind::State { is_key_event: true, .. })
     }
 }
 
 #[derive(Clone, Debug)]
 pub struct Event {
     pub at_us: u64,
-    pub what: What,
+    pub what: EventKind,
 }
 
-/// One replica at the end of the run, as far as it can be seen from outside.
+/// The observable state of one replica at the end of the run.
 #[derive(Clone, Debug, Default)]
 pub struct LastReplica {
     pub m: usize,
     pub group: GroupId,
-    /// "up", or why not.
+    /// "up", or the reason why the replica is not running.
     pub condition: &'static str,
     pub row: Option<Row>,
     pub state: Option<(LogIndex, u64)>,
-    /// The terms of the log that is on its disk for sure: the entry before the first one, then
-    /// (index, term) where the term changes, then the last index.
+    /// The terms of the replica's durable Raft log: the index before the first entry, the (index,
+    /// term) of each term change, and the last index.
     pub log: LogTerms,
 }
 
@@ -190,36 +190,36 @@ impl LogTerms {
     }
 }
 
-/// The cluster at the end of the run.
+/// The state of the cluster at the end of the run.
 #[derive(Clone, Debug, Default)]
 pub struct Last {
     pub nodes: Vec<NodeId>,
-    /// Lanes of clients, those of watchers last.
+    /// Number of client rows in the timeline. The watchers' rows come last.
     pub clients: usize,
     pub watchers: usize,
     pub groups: u64,
     pub election_us: u64,
     pub replicas: Vec<LastReplica>,
-    /// What anybody has applied, per group.
+    /// For each group, the entries that any member has applied.
     pub committed: Vec<(GroupId, LogTerms)>,
 }
 
 #[derive(Default)]
-pub struct Story {
+pub struct EventLog {
     ring: VecDeque<Event>,
-    /// Number of the ring's first event; the first event ever has number 1.
+    /// Number of events that have left the ring buffer. Events are numbered from 1.
     dropped: u64,
     landmarks: VecDeque<Event>,
     open_calls: BTreeMap<CallId, u64>,
     working: BTreeMap<(usize, &'static str), VecDeque<u64>>,
     rows: BTreeMap<(usize, GroupId), Row>,
     standing: BTreeMap<Standing, u64>,
-    /// Faults that are over: which, from when, until when.
+    /// Faults that have ended, with their start and end times in microseconds.
     bars: VecDeque<(Standing, u64, u64)>,
 }
 
-impl Story {
-    pub fn push(&mut self, at_us: u64, what: What) -> u64 {
+impl EventLog {
+    pub fn push(&mut self, at_us: u64, what: EventKind) -> u64 {
         if self.ring.len() == EVENTS_MAX
             && let Some(old) = self.ring.pop_front()
         {
@@ -235,14 +235,14 @@ impl Story {
         self.dropped + self.ring.len() as u64
     }
 
-    pub fn find(&mut self, number: u64) -> Option<&mut What> {
+    pub fn find(&mut self, number: u64) -> Option<&mut EventKind> {
         let at = number.checked_sub(self.dropped + 1)?;
         self.ring.get_mut(at as usize).map(|event| &mut event.what)
     }
 
     pub fn begin_work(&mut self, now_us: u64, m: usize, work: &'static str) {
         let queue = self.working.entry((m, work)).or_default();
-        // Work of a process that has died is never done: what it had begun is forgotten.
+        // Jobs of a crashed process never end, so bound the queue.
         if queue.len() == 64 {
             queue.pop_front();
         }
@@ -252,21 +252,21 @@ impl Story {
         self.working.get_mut(&(m, work))?.pop_front()
     }
 
-    pub fn begin_call(&mut self, now_us: u64, call: CallStory) {
+    pub fn begin_call(&mut self, now_us: u64, call: CallRecord) {
         let id = call.id;
-        let number = self.push(now_us, What::Call(Box::new(call)));
+        let number = self.push(now_us, EventKind::Call(Box::new(call)));
         self.open_calls.insert(id, number);
     }
-    pub fn open_call(&mut self, id: CallId) -> Option<&mut CallStory> {
+    pub fn open_call(&mut self, id: CallId) -> Option<&mut CallRecord> {
         let number = *self.open_calls.get(&id)?;
         match self.find(number)? {
-            What::Call(call) => Some(call),
+            EventKind::Call(call) => Some(call),
             _ => None,
         }
     }
-    pub fn end_call(&mut self, now_us: u64, id: CallId, heard: Heard) {
+    pub fn end_call(&mut self, now_us: u64, id: CallId, result: CallResult) {
         if let Some(call) = self.open_call(id) {
-            call.end = Some((now_us, heard));
+            call.end = Some((now_us, result));
         }
         self.open_calls.remove(&id);
     }
@@ -276,9 +276,9 @@ impl Story {
         if before == Some(&row) {
             return;
         }
-        let turn = before.is_none_or(|b| row.is_turn(b));
+        let is_key_event = before.is_none_or(|b| row.is_transition(b));
         self.rows.insert((m, group), row.clone());
-        self.push(now_us, What::State { m, group, row: Box::new(row), turn });
+        self.push(now_us, EventKind::State { m, group, row: Box::new(row), is_key_event });
     }
 
     pub fn standing(&mut self, now_us: u64, now: &[Standing]) {
@@ -290,7 +290,7 @@ impl Story {
         for standing in over {
             let from_us = self.standing.remove(&standing).unwrap_or(now_us);
             if standing.name == DOWN {
-                // What it had begun to write died with it, and so did its opinion of itself.
+                // The member's unfinished jobs and its Raft status were lost in the crash.
                 self.working.retain(|(m, _), _| *m != standing.from);
                 self.rows.retain(|(m, _), _| *m != standing.from);
             }
@@ -304,19 +304,19 @@ impl Story {
         }
     }
 
-    /// The events that are left, oldest first.
+    /// Returns the retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.landmarks.iter().chain(&self.ring)
     }
     pub fn dropped(&self) -> u64 {
         self.dropped - self.landmarks.len() as u64
     }
-    /// Every fault that lasted: which, from when, and until when or still standing.
+    /// Returns each lasting fault with its start time and, unless it is still active, its end time.
     pub fn bars(&self) -> impl Iterator<Item = (Standing, u64, Option<u64>)> {
         let over = self.bars.iter().map(|(s, from, to)| (*s, *from, Some(*to)));
         over.chain(self.standing.iter().map(|(s, from)| (*s, *from, None)))
     }
 }
 
-/// The name of the bar of a member without a process.
+/// Name of the timeline bar for a member that has no running process.
 pub const DOWN: &str = "down";

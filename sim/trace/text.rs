@@ -1,4 +1,4 @@
-//! The story as text: one line per event, in columns.
+//! Renders the event log as text, with one line per event:
 //!
 //! ```text
 //!        time  who  role  group term  last/commit/applied  what
@@ -7,14 +7,14 @@
 //!    3.104800  c3         g1                               put hot/1 = c3-9
 //! ```
 
-use super::story::{CallStory, Fate, Row, Story, What};
+use super::story::{CallRecord, Fate, Row, EventLog, EventKind};
 use super::words;
 use quorate::multiraft::NodeMessage;
 use quorate::raft::Role;
 use quorate::types::GroupId;
 use std::collections::BTreeMap;
 
-/// Lines that the text of one run has at most.
+/// Maximum number of lines in the text of one run.
 const LINES_MAX: usize = 20_000;
 const WIDTH_MAX: usize = 400;
 
@@ -25,8 +25,8 @@ struct Line {
     group: Option<GroupId>,
     term: String,
     what: String,
-    /// Somebody's state took a turn here: a line of the short story.
-    turn: bool,
+    /// Whether this is a key event, which also appears in the short log.
+    is_key_event: bool,
 }
 
 fn role(role: Role) -> &'static str {
@@ -47,7 +47,8 @@ pub fn role_word(role: Role) -> &'static str {
     }
 }
 
-/// A note's own custom: it begins with the member that it is about, and may name the group.
+/// Parses a note. By convention a note begins with a member's number, optionally followed by `group
+/// N: `.
 fn note(at_us: u64, text: &str) -> Line {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (who, rest) = text.split_at(digits);
@@ -57,12 +58,12 @@ fn note(at_us: u64, text: &str) -> Line {
         None => (None, rest),
     };
     let (who, what) = (who.to_owned(), rest.to_owned());
-    Line { at_us, who, group, what, turn: true, ..Line::default() }
+    Line { at_us, who, group, what, is_key_event: true, ..Line::default() }
 }
 
-fn frame(at_us: u64, until_us: u64, copy: &super::story::Copy, fate: Fate, out: &mut Vec<Line>) {
+fn frame(at_us: u64, until_us: u64, copy: &super::story::FrameCopy, fate: Fate, out: &mut Vec<Line>) {
     let lost = fate != Fate::Arrived;
-    // What arrives is told when it does: then it makes a difference.
+    // Show a delivered frame at its arrival time, which is when it takes effect.
     let when_us = if lost { at_us } else { until_us };
     let end = match (lost, copy.fault) {
         (true, _) => format!("  x {}", fate.words()),
@@ -74,7 +75,7 @@ fn frame(at_us: u64, until_us: u64, copy: &super::story::Copy, fate: Fate, out: 
     let who = format!("{}>{}", copy.from, copy.to);
     let mut push = |group, term: String, what: String| {
         let what = format!("{what}{end}");
-        out.push(Line { at_us: when_us, who: who.clone(), group, term, what, turn: false });
+        out.push(Line { at_us: when_us, who: who.clone(), group, term, what, is_key_event: false });
     };
     match &*copy.what {
         NodeMessage::Raft(messages) => {
@@ -86,53 +87,53 @@ fn frame(at_us: u64, until_us: u64, copy: &super::story::Copy, fate: Fate, out: 
     }
 }
 
-fn call(at_us: u64, call: &CallStory, out: &mut Vec<Line>) {
+fn call(at_us: u64, call: &CallRecord, out: &mut Vec<Line>) {
     let (who, group) = (format!("c{}", call.c), Some(call.group));
     let mut push = |at_us, what| {
         out.push(Line { at_us, who: who.clone(), group, what, ..Line::default() });
     };
-    let asked = words::call(&call.call);
-    push(at_us, format!("call {} to {}: {asked}", call.id, call.m));
-    if let Some((end_us, heard)) = &call.end {
-        push(*end_us, format!("call {}: {}", call.id, heard.text));
+    let request = words::call(&call.call);
+    push(at_us, format!("call {} to {}: {request}", call.id, call.m));
+    if let Some((end_us, result)) = &call.end {
+        push(*end_us, format!("call {}: {}", call.id, result.text));
     }
 }
 
-/// All lines in order of time, and those of them that tell of turns only.
-pub fn lines(story: &Story) -> (Vec<String>, Vec<String>) {
+/// Returns all lines in time order, and separately the lines of the key events.
+pub fn lines(event_log: &EventLog) -> (Vec<String>, Vec<String>) {
     let mut all: Vec<Line> = Vec::new();
     let mut rows: Vec<(u64, usize, GroupId, &Row)> = Vec::new();
-    for event in story.events() {
+    for event in event_log.events() {
         let at_us = event.at_us;
         match &event.what {
-            What::Note(text) => all.push(note(at_us, text)),
-            What::Client { c, text } => {
+            EventKind::Note(text) => all.push(note(at_us, text)),
+            EventKind::Client { c, text } => {
                 let (who, what) = (format!("c{c}"), text.clone());
                 all.push(Line { at_us, who, what, ..Line::default() });
             }
-            What::Message { copy, until_us, fate } => {
+            EventKind::Message { copy, until_us, fate } => {
                 frame(at_us, *until_us, copy, *fate, &mut all);
             }
-            What::Work { m, work, text, .. } => {
+            EventKind::Work { m, work, text, .. } => {
                 let (who, what) = (m.to_string(), format!("{work}: {text}"));
                 all.push(Line { at_us, who, what, ..Line::default() });
             }
-            What::Call(story) => call(at_us, story, &mut all),
-            What::Commit { m, group, at, text, revision } => {
+            EventKind::Call(record) => call(at_us, record, &mut all),
+            EventKind::Commit { m, group, at, text, revision } => {
                 let what = format!("applies {}@{} first: {text} (rev {revision})", at.0, at.1);
                 let (who, group) = (m.to_string(), Some(*group));
-                all.push(Line { at_us, who, group, what, turn: true, ..Line::default() });
+                all.push(Line { at_us, who, group, what, is_key_event: true, ..Line::default() });
             }
-            What::State { m, group, row, turn } => {
+            EventKind::State { m, group, row, is_key_event } => {
                 rows.push((at_us, *m, *group, row));
-                if *turn {
+                if *is_key_event {
                     let leader = match row.leader.is_none() {
                         true => "no leader".to_owned(),
                         false => format!("leader {}", row.leader),
                     };
                     let what = format!("{}, {leader}", role_word(row.role));
                     let (who, group) = (m.to_string(), Some(*group));
-                    all.push(Line { at_us, who, group, what, turn: true, ..Line::default() });
+                    all.push(Line { at_us, who, group, what, is_key_event: true, ..Line::default() });
                 }
             }
         }
@@ -141,7 +142,7 @@ pub fn lines(story: &Story) -> (Vec<String>, Vec<String>) {
     let mut now: BTreeMap<(usize, GroupId), &Row> = BTreeMap::new();
     let mut rows = rows.into_iter().peekable();
     let mut out = Vec::new();
-    let mut turns = Vec::new();
+    let mut key_lines = Vec::new();
     for line in &all {
         while let Some((_, m, group, row)) = rows.next_if(|r| r.0 <= line.at_us) {
             now.insert((m, group), row);
@@ -149,13 +150,13 @@ pub fn lines(story: &Story) -> (Vec<String>, Vec<String>) {
         let member = line.who.parse().ok();
         let row = member.zip(line.group).and_then(|at| now.get(&at).copied());
         let text = columns(line, row);
-        if line.turn {
-            turns.push(text.clone());
+        if line.is_key_event {
+            key_lines.push(text.clone());
         }
         out.push(text);
     }
     out.drain(..out.len().saturating_sub(LINES_MAX));
-    (out, turns)
+    (out, key_lines)
 }
 
 fn columns(line: &Line, row: Option<&Row>) -> String {
@@ -178,5 +179,5 @@ fn columns(line: &Line, row: Option<&Row>) -> String {
     .to_owned()
 }
 
-/// The columns' heads.
+/// The column headings.
 pub const HEAD: &str = "       time  who  role  group term  last/commit/applied  what (F follower, P/C candidate, L leader)";

@@ -1,5 +1,5 @@
-//! Short words for what travels and is asked: one line a person can read in passing. What has no
-//! words here is told as its `Debug` text, so that nothing new goes missing.
+//! One-line descriptions of messages, requests and responses. Anything without a specific format
+//! falls back to its `Debug` text, so that new variants still appear.
 
 use crate::history::{Answer, Call};
 use bytes::Bytes;
@@ -17,7 +17,8 @@ use quorate::types::{
 };
 use quorate::wal::Record;
 
-/// Bytes as text, or as hex where they are none; long fillings cut.
+/// Formats bytes as text, or as hex if they are not printable. Removes the padding dots and
+/// truncates long values.
 pub fn bytes(bytes: &[u8]) -> String {
     let text = match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
@@ -208,7 +209,7 @@ pub fn answer(answer: &Answer) -> String {
     }
 }
 
-/// The place in the log that an answer names, and its revision.
+/// Returns the log index and revision in a response, with zero for any that it lacks.
 pub fn position(answer: &Answer) -> (LogIndex, i64) {
     match answer {
         Answer::Wrote { index, revision, .. } => (*index, *revision),
@@ -250,7 +251,7 @@ fn last(entries: &[Entry]) -> LogIndex {
     entries.last().map_or(LogIndex::ZERO, |e| e.index)
 }
 
-/// One raft message without group and term, which stand beside it.
+/// Describes a Raft message without its group and term, which are shown separately.
 pub fn body(body: &MessageBody) -> String {
     match body {
         MessageBody::PreVote { last_index, last_term } => {
@@ -319,8 +320,8 @@ pub fn frame(frame: &NodeMessage) -> String {
     }
 }
 
-/// The entries a message is about, first and last; zeros when it is about none.
-pub fn reach(body: &MessageBody) -> (u64, u64) {
+/// Returns the first and last log index that a message refers to, or zeros if it refers to none.
+pub fn index_range(body: &MessageBody) -> (u64, u64) {
     match body {
         MessageBody::Append { prev_index, entries, .. } if !entries.is_empty() => {
             (prev_index.0 + 1, last(entries).0)
@@ -335,7 +336,7 @@ pub fn reach(body: &MessageBody) -> (u64, u64) {
     }
 }
 
-/// What goes into the log in one write.
+/// Describes the records of one WAL write.
 pub fn records(records: &[Record]) -> String {
     let each: Vec<String> = records
         .iter()
@@ -354,7 +355,7 @@ pub fn records(records: &[Record]) -> String {
     each.join("; ")
 }
 
-/// What a watch stream brings.
+/// Describes a message on a watch stream.
 pub fn watched(out: &WatchOut) -> String {
     match out {
         WatchOut::Created { watch_id, revision } => format!("#{watch_id} created at {revision}"),
