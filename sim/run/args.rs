@@ -1,4 +1,4 @@
-//! What is asked for: the environment and `cargo test`'s arguments.
+//! Parses the runner's options from the environment and from `cargo test`'s arguments.
 
 use super::{Job, TIERS, Tier};
 use crate::plan::Seed;
@@ -7,33 +7,34 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Seeds of long runs begin here, far from those of the default run.
+/// First seed of long runs, far above the seeds of the default run.
 const LONG_FROM: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    Play,
-    /// Long, on all cores, entered in the ledger.
+    Run,
+    /// A long run on all cores, which is recorded in the ledger.
     Nightly,
-    /// One seed so many times, over threads and processes.
+    /// Runs one seed this many times, across threads and processes, to check determinism.
     Same(u64),
-    /// One seed with a crash between two effects, for each such place, or a few of each pair.
+    /// Reruns one seed with a crash between two effects: at every crash point if `all` is set, and
+    /// otherwise at a few for each pair of effects.
     Points {
         all: bool,
     },
-    /// A failing seed or tape is made small.
+    /// Shrinks a failing seed or tape.
     Shrink,
-    /// Nothing is played: what there is of faults and rules.
+    /// Prints the lists of faults and invariants, and runs nothing.
     Tables,
 }
 
 #[derive(Clone, Debug)]
 pub enum Seeds {
-    /// Each tier's own default.
+    /// Each tier's default seeds.
     Default,
     List(Vec<Seed>),
     Range(Range<u64>),
-    /// From here on until the time is up.
+    /// All seeds from this one on, until the time budget is used up.
     Endless(u64),
 }
 
@@ -41,16 +42,16 @@ pub struct Args {
     pub mode: Mode,
     pub tiers: Vec<&'static Tier>,
     pub seeds: Seeds,
-    /// No further seed of any tier starts after this long; `None` is each tier's own budget, and
-    /// there is no bound when the seeds are named.
+    /// Time budget for starting seeds, shared by all tiers. `None` selects each tier's default, and
+    /// explicitly listed seeds have no limit.
     pub budget: Option<Duration>,
     pub verbose: bool,
-    /// The file that the story is wanted in: of the one seed, or of the first that fails.
+    /// Output file for the event log of the single seed, or of the first seed that fails.
     pub trace: Option<String>,
-    /// Decisions to play instead of a seed's.
+    /// A tape to replay instead of a seed's random decisions.
     pub tape: Option<Arc<Tape>>,
     pub shrink_budget: Duration,
-    /// Started by another run to compare hashes with: no controls, no repetition.
+    /// Whether this is a child process of a determinism check, which skips self-tests and reruns.
     pub child: bool,
 }
 
@@ -63,7 +64,7 @@ fn number(name: &str, text: &str) -> Result<u64, String> {
 }
 
 impl Args {
-    /// `None` when `cargo test`'s arguments ask for other tests than this one.
+    /// Reads the options. Returns `None` if `cargo test`'s arguments select other tests only.
     pub fn read() -> Result<Option<Args>, String> {
         let Some(mode) = selected(std::env::args().skip(1)) else { return Ok(None) };
         let nightly = mode == Mode::Nightly;
@@ -95,7 +96,7 @@ impl Args {
         }
         if let Some(text) = var("QUORATE_SEEDS") {
             args.seeds = range(&text)?;
-            // An end that is named is reached, however long it takes, unless minutes are given.
+            // Explicit seeds have no time limit unless `QUORATE_MINUTES` sets one.
             if var("QUORATE_MINUTES").is_none() {
                 args.budget = Some(Duration::MAX);
             }
@@ -132,7 +133,8 @@ impl Args {
 }
 
 impl Args {
-    /// How long seeds of this tier may start: of a time that is given for all, its share.
+    /// Returns how long seeds of `tier` may be started. An overall budget is split equally among
+    /// the tiers.
     pub fn budget_of(&self, tier: &Tier) -> Duration {
         match self.budget {
             None => tier.budget,
@@ -141,12 +143,13 @@ impl Args {
         }
     }
 
-    /// Whether this is more than a look at some seeds.
-    pub fn is_whole(&self) -> bool {
+    /// Returns whether this is a full run (default or open-ended) instead of a run of selected
+    /// seeds.
+    pub fn is_full_run(&self) -> bool {
         matches!(self.seeds, Seeds::Default | Seeds::Endless(_))
     }
 
-    /// The one thing to play, where only one is.
+    /// Returns the job for the first explicitly listed seed, for modes that run a single seed.
     pub fn first_job(&self) -> Option<Job> {
         let Seeds::List(list) = &self.seeds else { return None };
         Some(Job { tape: self.tape.clone(), ..Job::new(list.first()?.clone()) })
@@ -165,7 +168,8 @@ fn range(text: &str) -> Result<Seeds, String> {
     Ok(Seeds::Range(from..number("QUORATE_SEEDS", to)?))
 }
 
-/// Seeds that once found something, by tier: `[tier] seed # what it was`, one a line.
+/// Returns the regression seeds of `tier`. Each line of `regressions.txt` is `[tier] seed #
+/// description`.
 pub fn regressions(tier: &str) -> Vec<Seed> {
     let first = TIERS[0].name;
     include_str!("../regressions.txt")
@@ -178,7 +182,7 @@ pub fn regressions(tier: &str) -> Vec<Seed> {
         .collect()
 }
 
-/// `--trace FILE` or `--trace=FILE`, else `QUORATE_TRACE`.
+/// Returns the path from `--trace FILE` or `--trace=FILE`, or else from `QUORATE_TRACE`.
 fn trace_path(mut args: impl Iterator<Item = String>) -> Option<String> {
     let given = args.find_map(|arg| match arg.strip_prefix("--trace")? {
         "" => Some(None),
@@ -187,11 +191,11 @@ fn trace_path(mut args: impl Iterator<Item = String>) -> Option<String> {
     given.and_then(|path| path.or_else(|| args.next())).or_else(|| var("QUORATE_TRACE"))
 }
 
-/// What `cargo test`'s arguments ask of this target, if they ask for it at all.
+/// Returns the mode that `cargo test`'s arguments select, or `None` if they exclude this target.
 fn selected(args: impl Iterator<Item = String>) -> Option<Mode> {
     const WITH_VALUE: [&str; 7] =
         ["--test-threads", "--format", "--color", "--skip", "--logfile", "-Z", "--trace"];
-    let (mut wanted, mut mode) = (true, Mode::Play);
+    let (mut wanted, mut mode) = (true, Mode::Run);
     let mut args = args.peekable();
     while let Some(arg) = args.next() {
         if arg == "--list" || arg == "--ignored" {

@@ -1,10 +1,10 @@
-//! The workers' common board: the seeds still to play, who plays what, and the sums.
+//! The state that the worker threads share: the remaining seeds, the running seeds and the totals.
 
 use super::args::{Args, Mode, Seeds, regressions};
 use super::corpus::Corpus;
 use super::failure::{self, Class};
-use super::ledger::{self, Entered};
-use super::play::play_apart;
+use super::ledger::{self, LedgerLine};
+use super::play::run_isolated;
 use super::{Job, Outcome, Tier, lock, tell};
 use crate::coverage;
 use crate::effects::{self, Pair, PairCount};
@@ -20,77 +20,77 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// No seed takes this long unless something hangs: in processor time of the whole process, because the
-/// machine may be busy with other things, and by the clock, for what waits and does not spin.
-const SEED_CORE_S_MAX: f64 = 400.0;
+/// Limits beyond which a seed is considered hung. The first is CPU time of the whole process, which
+/// tolerates a busy machine. The second is wall-clock time, which catches a blocked thread.
+const SEED_CPU_S_MAX: f64 = 400.0;
 const SEED_WALL_MAX: Duration = Duration::from_secs(900);
-/// One seed in this many is played again on another thread and in another process, besides the
-/// first few.
+/// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST`.
 const TWICE_ONE_IN: u64 = 20;
 const TWICE_FIRST: u64 = 5;
-/// Seeds that are remembered for each pair of effects.
+/// Maximum number of seeds remembered for each pair of effects.
 const PAIR_SEEDS_MAX: usize = 4;
 
 pub struct Board {
     pub tier: &'static Tier,
     pub verbose: bool,
-    /// The file that the story is wanted in.
+    /// Output file for the event log.
     trace: Option<String>,
     tape: Option<Arc<Tape>>,
     child: bool,
     started: Instant,
-    core_s_before: f64,
+    cpu_s_before: f64,
     budget: Duration,
-    /// The line of this run, if it is a night's.
-    ledger: Option<Mutex<Entered>>,
+    /// This run's ledger line, in nightly runs.
+    ledger: Option<Mutex<LedgerLine>>,
     source: Mutex<Source>,
     pub totals: Mutex<Totals>,
-    /// Since when, by the clock and in `core_seconds`.
+    /// The start of each running seed, in wall-clock time and in `cpu_seconds`.
     running: Mutex<BTreeMap<Seed, (Instant, f64)>>,
 }
 
 struct Source {
     seeds: Box<dyn Iterator<Item = Seed> + Send>,
-    /// In long runs: seeds that have reached rare states, to be played with one stream redrawn.
+    /// In long runs, the seeds that reached new states, to be rerun with one stream reseeded.
     corpus: Option<Corpus>,
     taken: u64,
-    /// The end was reached; otherwise it was the time that ended the run.
-    dry: bool,
+    /// Whether all seeds were taken. If not, the time budget ended the run.
+    exhausted: bool,
 }
 
 #[derive(Default)]
 pub struct Totals {
     pub seeds: u64,
     pub took: Duration,
-    /// Seconds of processor time, of all threads.
-    pub core_s: f64,
+    /// CPU time of all threads, in seconds.
+    pub cpu_s: f64,
     pub events: u64,
     pub virtual_us: u64,
-    /// The same, seeds that were played twice counted so: what the processor's time was spent on.
-    pub played_events: u64,
-    pub played_us: u64,
+    /// Like `events` and `virtual_us`, but counting rerun seeds twice, for comparison with the CPU
+    /// time.
+    pub run_events: u64,
+    pub run_us: u64,
     pub acked: u64,
     pub elections: u64,
     pub restarts: u64,
     pub snapshots: u64,
     pub watched: Heard,
     pub checked: Sampled,
-    /// Hashes of the seeds that are to be the same elsewhere.
+    /// Trace hash and event count of the seeds that ran twice, for comparison with a child process.
     pub twice: BTreeMap<Seed, (u64, u64)>,
     pub faults: Counters,
     pub pairs: BTreeMap<Pair, PairCount>,
-    /// Some clean seeds in which each pair occurs.
+    /// For each pair of effects, a few passing seeds that contain it.
     pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
-    /// In how many seeds each abstract state was reached.
+    /// Number of seeds that reached each abstract state.
     pub states: Map<u64, u32>,
     pub probes: BTreeMap<&'static str, u64>,
     pub failures: Vec<(Seed, Class)>,
-    /// Seeds that reached a state no seed before them had, and seeds derived from those.
-    pub fruitful: u64,
+    /// Number of seeds that reached a new state. `derived` counts the variants of such seeds.
+    pub novel: u64,
     pub derived: u64,
-    /// Plain seeds without a finding.
+    /// The plain seeds that passed.
     pub clean: Vec<u64>,
-    /// Clean ones besides, that were drawn from seeds.
+    /// Number of derived seeds that passed.
     pub clean_derived: u64,
 }
 
@@ -121,16 +121,16 @@ impl Board {
             tape: args.tape.clone(),
             child: args.child,
             started: Instant::now(),
-            core_s_before: core_seconds(),
+            cpu_s_before: cpu_seconds(),
             budget: args.budget_of(tier),
             ledger: (args.mode == Mode::Nightly).then(Mutex::default),
-            source: Mutex::new(Source { seeds, corpus, taken: 0, dry: false }),
+            source: Mutex::new(Source { seeds, corpus, taken: 0, exhausted: false }),
             totals: Mutex::new(Totals::default()),
             running: Mutex::new(BTreeMap::new()),
         }
     }
 
-    /// Plays everything that is asked for, on all cores.
+    /// Runs all requested seeds, on all cores.
     pub fn play(&self) {
         let workers = std::thread::available_parallelism().map_or(2, usize::from);
         std::thread::scope(|scope| {
@@ -139,40 +139,40 @@ impl Board {
                 std::thread::sleep(Duration::from_millis(20));
                 self.watch();
                 if self.ledger.as_ref().is_some_and(|line| lock(line).is_due()) {
-                    self.enter_in_ledger();
+                    self.update_ledger();
                 }
             }
         });
         let mut totals = lock(&self.totals);
         totals.took = self.started.elapsed();
-        totals.core_s = core_seconds() - self.core_s_before;
+        totals.cpu_s = cpu_seconds() - self.cpu_s_before;
     }
 
     fn watch(&self) {
-        let now = core_seconds();
+        let now = cpu_seconds();
         let stuck = lock(&self.running)
             .iter()
-            .find(|(_, (since, core_s))| {
-                now - core_s > SEED_CORE_S_MAX || since.elapsed() > SEED_WALL_MAX
+            .find(|(_, (since, cpu_s))| {
+                now - cpu_s > SEED_CPU_S_MAX || since.elapsed() > SEED_WALL_MAX
             })
-            .map(|(seed, (since, core_s))| (seed.clone(), since.elapsed(), now - core_s));
-        if let Some((seed, wall, core_s)) = stuck {
-            let detail = format!("still running after {wall:?}, {core_s:.0} s of processor time");
+            .map(|(seed, (since, cpu_s))| (seed.clone(), since.elapsed(), now - cpu_s));
+        if let Some((seed, wall, cpu_s)) = stuck {
+            let detail = format!("still running after {wall:?}, {cpu_s:.0} s of processor time");
             let violation = Violation { rule: rule!("hang"), detail };
             lock(&self.totals).failures.push((seed.clone(), Class::of(&violation)));
-            // What ran before it did run.
-            self.enter_in_ledger();
+            // Save the results so far before exiting.
+            self.update_ledger();
             failure::print(self.tier, &Job::new(seed), &Outcome::default(), &violation);
             println!("0 passed, 1 failed");
             std::process::exit(1);
         }
     }
 
-    /// What was played so far, in place of what was entered before.
-    pub fn enter_in_ledger(&self) {
+    /// Updates this run's ledger line with the results so far.
+    pub fn update_ledger(&self) {
         if let Some(line) = &self.ledger {
             let totals = lock(&self.totals);
-            if let Err(error) = lock(line).enter(self.tier.name, &totals) {
+            if let Err(error) = lock(line).update(self.tier.name, &totals) {
                 println!("{}: {error}", ledger::PATH);
             }
         }
@@ -188,7 +188,7 @@ impl Board {
             return Some((source.taken, seed));
         }
         let Some(seed) = source.seeds.next() else {
-            source.dry = true;
+            source.exhausted = true;
             return None;
         };
         source.taken += 1;
@@ -197,20 +197,21 @@ impl Board {
 
     fn work(&self) {
         while let Some((nth, seed)) = self.take() {
-            lock(&self.running).insert(seed.clone(), (Instant::now(), core_seconds()));
+            lock(&self.running).insert(seed.clone(), (Instant::now(), cpu_seconds()));
             let tape = self.tape.clone();
             let first = nth <= TWICE_FIRST;
             let twice = first || self.verbose || seed.number.is_multiple_of(TWICE_ONE_IN);
             let twice = twice && !self.child;
             let record = twice && tape.is_none();
             let job = Job { verbose: self.verbose, record, tape, ..Job::new(seed.clone()) };
-            let mut outcome = play_apart(self.tier, &job);
+            let mut outcome = run_isolated(self.tier, &job);
             let twice = twice && outcome.violation.is_none();
             if twice {
-                // What was decided in the first is what the second is told: tapes are complete.
+                // The second run replays the first run's tape, which also checks that the tape is
+                // complete.
                 let tape = job.tape.clone().or_else(|| outcome.tape.clone().map(Arc::new));
-                let again = play_apart(self.tier, &Job { tape, ..Job::new(seed.clone()) });
-                outcome.violation = compared(&outcome, again.trace, again.events).err();
+                let again = run_isolated(self.tier, &Job { tape, ..Job::new(seed.clone()) });
+                outcome.violation = check_same_trace(&outcome, again.trace, again.events).err();
             }
             lock(&self.running).remove(&seed);
             self.report(&job, outcome, twice);
@@ -225,7 +226,7 @@ impl Board {
             let failures_before = totals.failures.len();
             let fresh = totals.add(job, &outcome, violation.as_ref(), twice);
             if let Some(corpus) = &mut lock(&self.source).corpus {
-                corpus.heard(&job.seed, fresh);
+                corpus.finished(&job.seed, fresh);
             }
             failures_before
         };
@@ -249,11 +250,12 @@ impl Board {
             println!("{path}: {error}");
         }
         if failed && outcome.lines.is_empty() && !job.verbose && failures_before < 3 {
-            // Played again for its story: the same seed tells the same one.
-            let again = play_apart(self.tier, &Job { verbose: true, ..job.clone() });
+            // Rerun the seed to record its event log. The run is deterministic, so it fails in the
+            // same way.
+            let again = run_isolated(self.tier, &Job { verbose: true, ..job.clone() });
             (outcome.lines, outcome.told) = (again.lines, again.told);
         }
-        // Of many seeds the first that fails is the one to look at.
+        // In a run of many seeds, write the event log of the first failure only.
         if let Some(path) = &self.trace
             && (job.verbose || failed && failures_before == 0)
         {
@@ -263,11 +265,12 @@ impl Board {
         failure::print(self.tier, job, &outcome, &violation);
     }
 
-    /// Many seeds, none of them looked at closely.
-    pub fn is_whole_run(&self) -> bool {
+    /// Returns whether this is a bulk run: at least 200 seeds, not verbose, and not in a child
+    /// process.
+    pub fn is_bulk_run(&self) -> bool {
         !self.verbose && !self.child && lock(&self.totals).seeds >= 200
     }
-    pub fn plays_a_tape(&self) -> bool {
+    pub fn replays_tape(&self) -> bool {
         self.tape.is_some()
     }
     pub fn failed(&self) -> usize {
@@ -302,10 +305,10 @@ impl Board {
         println!("sampled: {}", totals.checked);
         println!(
             "{:.0} virtual seconds per core second, {:.0} events per core second",
-            totals.played_us as f64 / 1e6 / totals.core_s.max(1e-3),
-            totals.played_events as f64 / totals.core_s.max(1e-3)
+            totals.run_us as f64 / 1e6 / totals.cpu_s.max(1e-3),
+            totals.run_events as f64 / totals.cpu_s.max(1e-3)
         );
-        if !lock(&self.source).dry {
+        if !lock(&self.source).exhausted {
             println!("the time was up before all the seeds that were asked for had run");
         }
         let faults: Vec<String> = totals
@@ -315,7 +318,7 @@ impl Board {
             .map(|(f, c)| format!("{} {}/{}", f.name(), c.mattered, c.fired))
             .collect();
         println!("faults (mattered/fired): {}", faults.join(", "));
-        // Whole servers are not taken apart so far.
+        // The `servers` tier does not track abstract states or pairs of effects.
         if !totals.states.is_empty() {
             println!("{}", effects::report(&totals.pairs));
             println!(
@@ -323,7 +326,7 @@ impl Board {
                  seeds were drawn from such",
                 totals.states.len(),
                 totals.states.values().filter(|n| **n == 1).count(),
-                totals.fruitful,
+                totals.novel,
                 totals.derived
             );
             let unreached = coverage::unreached(&totals.probes);
@@ -341,13 +344,14 @@ impl Board {
     }
 }
 
-/// Processor time of this process so far: the machine may have other things to do.
-fn core_seconds() -> f64 {
+/// Returns the CPU time of this process in seconds, which other load on the machine does not
+/// affect.
+fn cpu_seconds() -> f64 {
     const TICKS_PER_S: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let after_name = stat.rsplit(')').next().unwrap_or_default();
     let words: Vec<&str> = after_name.split_whitespace().collect();
-    // Fields 14 and 15 of the line, user and system.
+    // Fields 14 and 15 of the line are the user and system time.
     let ticks = |at: usize| words.get(at).and_then(|w| w.parse::<f64>().ok()).unwrap_or(0.0);
     (ticks(11) + ticks(12)) / TICKS_PER_S
 }
@@ -367,13 +371,13 @@ impl Totals {
             fresh += u64::from(*count == 0);
             *count += 1;
         }
-        self.fruitful += u64::from(fresh > 0);
+        self.novel += u64::from(fresh > 0);
         self.derived += u64::from(!job.seed.is_plain());
         self.events += outcome.events;
         self.virtual_us += outcome.virtual_us;
         let plays = 1 + u64::from(twice);
-        self.played_events += outcome.events * plays;
-        self.played_us += outcome.virtual_us * plays;
+        self.run_events += outcome.events * plays;
+        self.run_us += outcome.virtual_us * plays;
         self.acked += outcome.acked;
         self.elections += outcome.elections;
         self.restarts += outcome.restarts;
@@ -405,8 +409,8 @@ impl Totals {
     }
 }
 
-/// A history that was played again is the same.
-pub fn compared(outcome: &Outcome, trace: u64, events: u64) -> Checked {
+/// Checks that a rerun produced the same trace hash and event count as `outcome`.
+pub fn check_same_trace(outcome: &Outcome, trace: u64, events: u64) -> Checked {
     ensure!(
         (outcome.trace, outcome.events) == (trace, events),
         "determinism",
@@ -417,9 +421,9 @@ pub fn compared(outcome: &Outcome, trace: u64, events: u64) -> Checked {
     Ok(())
 }
 
-/// Negative control.
+/// Checker self-test for the `determinism` invariant.
 pub fn self_check() {
-    control("determinism", |spoilt| {
-        compared(&Outcome { trace: 7, ..Outcome::default() }, 7 + u64::from(spoilt), 0)
+    control("determinism", |corrupt| {
+        check_same_trace(&Outcome { trace: 7, ..Outcome::default() }, 7 + u64::from(corrupt), 0)
     });
 }

@@ -1,6 +1,6 @@
-//! Negative controls: what was spoilt on purpose must be noticed, by the right rule.
+//! Runs the checker self-tests, in which the expected invariant must detect a deliberate error.
 
-use super::play::{apart, simulated};
+use super::play::{on_fresh_thread, simulated};
 use super::{Job, Outcome, board, ledger, world};
 use crate::plan::{Plan, Seed};
 use crate::rules::Control;
@@ -10,12 +10,12 @@ use crate::{
     ages, committed, history, model, rules, safety, tape, tier2, votes, watch, wgl, workload,
 };
 
-/// A seed of whole servers that is over soon.
+/// A seed of the `servers` tier that finishes quickly.
 const SERVERS_SEED: u64 = 3;
 const MANUAL_BYTES: usize = 10_000;
 
-/// The referees' own tests. To add one: a function that panics when its referee is blind.
-const CONTROLS: &[(&str, fn())] = &[
+/// The checker self-tests. To add one, list a function that panics if its checker misses an error.
+const SELF_TESTS: &[(&str, fn())] = &[
     ("model", model::self_check),
     ("history", history::self_check),
     ("tape", tape::self_check),
@@ -34,13 +34,14 @@ const CONTROLS: &[(&str, fn())] = &[
     ("canary", canary),
 ];
 
-/// Those that take seconds are part of whole runs only.
-const LONG: &[(&str, fn())] = &[("whole members", world::self_check)];
+/// Self-tests that take seconds, and so run only in full runs.
+const SLOW_SELF_TESTS: &[(&str, fn())] = &[("whole members", world::self_check)];
 
-/// A run's name, the rule that has to end it, and the run.
+/// A canary's name, the invariant that it must violate, and the function that runs it.
 type Canary = (&'static str, &'static str, fn() -> Outcome);
 
-/// Runs that are spoilt on purpose, with the rule that has to end them: what `rules` names.
+/// Canaries: deliberately broken runs that must violate a given invariant. `rules` refers to them
+/// by name.
 const CANARIES: &[Canary] = &[
     ("panic", "panic", member_canary),
     ("endless server", "hang", server_canary),
@@ -48,40 +49,41 @@ const CANARIES: &[Canary] = &[
     ("a server that does not stop", "stop-hangs", server_canary),
 ];
 
-/// Runs the controls and says how many failed; `whole` with all of them.
-pub fn run(whole: bool) -> usize {
+/// Runs the self-tests and returns the number of failures. `full` includes the slow ones and the
+/// canaries.
+pub fn run(full: bool) -> usize {
     let mut failed = 0;
-    let long = LONG.iter().filter(|_| whole);
-    for (name, check) in CONTROLS.iter().chain(long) {
+    let long = SLOW_SELF_TESTS.iter().filter(|_| full);
+    for (name, check) in SELF_TESTS.iter().chain(long) {
         failed += usize::from(!passes(name, *check));
     }
-    for (name, rule, play) in CANARIES.iter().filter(|_| whole) {
+    for (name, rule, play) in CANARIES.iter().filter(|_| full) {
         let notice =
             move || caught(rule, || rules::spoilt(rule, play).violation.map_or(Ok(()), Err));
         failed += usize::from(!passes(name, notice));
     }
-    failed + usize::from(whole && !passes("every rule has a control", nothing_sleeps))
+    failed + usize::from(full && !passes("every rule has a control", every_invariant_has_a_self_test))
 }
 
 fn passes(name: &str, check: impl FnOnce() + Send + 'static) -> bool {
-    let said = apart(check).err();
-    if let Some(said) = &said {
-        println!("negative control {name} FAILED: {said}");
+    let message = on_fresh_thread(check).err();
+    if let Some(message) = &message {
+        println!("negative control {name} FAILED: {message}");
     }
-    said.is_none()
+    message.is_none()
 }
 
-/// What was never seen to notice anything may be asleep.
-fn nothing_sleeps() {
+/// Asserts that a self-test has triggered every invariant. A check that never fails may be broken.
+fn every_invariant_has_a_self_test() {
     for rule in rules::ALL {
         if let Control::Canary(name) = rule.control {
             let there = CANARIES.iter().any(|(canary, of, _)| (*canary, *of) == (name, rule.id));
             assert!(there, "[{}]: there is no canary {name:?} of it", rule.id);
         }
-        assert!(!rule.meaning.is_empty(), "[{}] says nothing", rule.id);
+        assert!(!rule.meaning.is_empty(), "[{}] has no description", rule.id);
     }
-    let asleep = never_noticed();
-    assert!(asleep.is_empty(), "rules without a control: {}", asleep.join(" "));
+    let untested = never_noticed();
+    assert!(untested.is_empty(), "invariants without a self-test: {}", untested.join(" "));
 }
 
 fn member_canary() -> Outcome {
@@ -92,23 +94,23 @@ fn server_canary() -> Outcome {
     simulated(SERVERS_SEED, tier2::play(Job::new(Seed::new(SERVERS_SEED))))
 }
 
-/// The manual is read by whoever has to replay a seed: it stays short.
+/// Asserts that SIMULATION.md stays short, because everyone who replays a seed has to read it.
 fn manual() {
     let bytes = include_str!("../../SIMULATION.md").len();
     assert!(bytes <= MANUAL_BYTES, "SIMULATION.md has {bytes} bytes, more than {MANUAL_BYTES}");
 }
 
-/// One run with a spoilt reply in it has to fail, by the right rule: proof that the chain from a
-/// member's answer to a red line is whole.
+/// Asserts that a run with a corrupted reply violates `wrong-reply`. This tests the whole path from
+/// a member's response to the failure report.
 fn canary() {
     let play = || simulated(1, async { world::play_spoilt(Plan::new(1)) });
     let Outcome { violation, told, .. } = play();
     let rule = violation.as_ref().map(|v| v.rule);
-    assert_eq!(rule, Some("wrong-reply"), "the canary lives: a spoilt reply gave {violation:?}");
-    let violation = violation.expect("just looked");
-    html::shows("1", &violation, &told.picture).expect("the canary is in its picture");
-    // With that rule switched off the same run goes on: nothing else had noticed in its place.
+    assert_eq!(rule, Some("wrong-reply"), "a corrupted reply gave {violation:?}");
+    let violation = violation.expect("checked above");
+    html::check_page("1", &violation, &told.timeline).expect("the timeline shows the violation");
+    // With the invariant disabled, the same run must no longer report it.
     let blind = rules::blinded("wrong-reply", play).violation;
     let rule = blind.as_ref().map(|v| v.rule);
-    assert_ne!(rule, Some("wrong-reply"), "a rule that is switched off still speaks: {blind:?}");
+    assert_ne!(rule, Some("wrong-reply"), "a disabled invariant is still reported: {blind:?}");
 }

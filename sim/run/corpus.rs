@@ -1,33 +1,34 @@
-//! Seeds worth a second look: those that reached states of the protocol which no seed before them
-//! had. Long runs play them again with one stream redrawn, every second time.
+//! The corpus of seeds that reached new protocol states. Long runs spend every second run on a
+//! variant of such a seed, with one random stream reseeded.
 //!
-//! What a derived seed is depends on what ran before it; the seed itself does not: its name
-//! replays it anywhere.
+//! Which variants are chosen depends on the earlier runs, but a variant's name is enough to replay
+//! it anywhere.
 
 use crate::plan::Seed;
 use std::collections::VecDeque;
 
-/// Streams whose redrawing leaves the rest of a history recognisable.
+/// Random streams that can be reseeded while the rest of the run stays similar.
 const STREAMS: [&str; 6] = ["nemesis", "client-", "net-", "crashes", "noise", "plan-limits"];
-/// Everything is new at first: before so many seeds nothing is rare.
+/// Number of initial seeds that are not added to the corpus, because at first every state is new.
 const WARM_UP: u64 = 200;
 const KEPT_MAX: usize = 256;
-/// Variants played of one seed for each new state it brought, and at most.
+/// Maximum number of variants per seed. A seed gets two variants for each new state that it
+/// reached.
 const TRIES_MAX: u64 = 12;
 
 #[derive(Default)]
 pub struct Corpus {
-    heard: u64,
+    finished: u64,
     turn: bool,
     drawn: u64,
     kept: VecDeque<(Seed, u64)>,
 }
 
 impl Corpus {
-    /// A seed is done and has brought so many new states.
-    pub fn heard(&mut self, seed: &Seed, fresh: u64) {
-        self.heard += 1;
-        if self.heard > WARM_UP && fresh > 0 && seed.redrawn.len() < 4 {
+    /// Records a finished seed that reached `fresh` new states.
+    pub fn finished(&mut self, seed: &Seed, fresh: u64) {
+        self.finished += 1;
+        if self.finished > WARM_UP && fresh > 0 && seed.redrawn.len() < 4 {
             self.kept.push_back((seed.clone(), (2 * fresh).min(TRIES_MAX)));
             if self.kept.len() > KEPT_MAX {
                 self.kept.pop_front();
@@ -35,7 +36,7 @@ impl Corpus {
         }
     }
 
-    /// A neighbour of one that is kept, every second time while there are any.
+    /// Returns a variant of a corpus seed on every second call, unless the corpus is empty.
     pub fn next(&mut self) -> Option<Seed> {
         self.turn = !self.turn;
         if self.turn {
@@ -47,7 +48,7 @@ impl Corpus {
         }
         self.drawn += 1;
         let stream = STREAMS[(self.drawn % STREAMS.len() as u64) as usize];
-        // A stream is redrawn from where it was, not on top of an earlier redrawing.
+        // Replace any earlier reseeding of this stream instead of stacking another on top.
         seed.redrawn.retain(|(name, _)| name != stream);
         seed.redrawn.push((stream.to_owned(), self.drawn));
         Some(seed)

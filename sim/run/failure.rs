@@ -1,4 +1,4 @@
-//! What is said of a failure: one line with all that is needed to see it again.
+//! Failure reports, which end in one line with everything needed to reproduce the failure.
 
 use super::{Job, Outcome, TIERS, Tier, tell};
 use crate::plan::Seed;
@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::time::SystemTime;
 
-/// What makes two failures the same: the rule, and for panics the place in the code.
+/// Identifies equivalent failures: the violated invariant and, for a panic, its source location.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Class {
     pub rule: &'static str,
@@ -36,9 +36,8 @@ impl fmt::Display for Class {
     }
 }
 
-/// The commit that the code is built from, as far as the working tree tells when this is first
-/// asked: with `+changes` when the tree has some, with `?` when the sources are newer than this
-/// program.
+/// Returns the working tree's commit as of the first call. Appends `+changes` if the sources have
+/// uncommitted changes, and `?` if they are newer than this executable.
 pub fn commit() -> &'static str {
     static COMMIT: OnceLock<String> = OnceLock::new();
     COMMIT.get_or_init(|| {
@@ -77,7 +76,7 @@ fn is_older_than_sources() -> bool {
     matches!((sources, exe), (Some(sources), Ok(exe)) if sources > exe)
 }
 
-/// What to type to run this target in the same way.
+/// Returns the cargo command that runs the simulator with the current build profile.
 pub fn cargo_test() -> &'static str {
     if cfg!(debug_assertions) {
         "cargo test --features sim --test sim"
@@ -95,7 +94,7 @@ pub fn replay_command(tier: &Tier, seed: &Seed) -> String {
     format!("{which}QUORATE_SEED={seed} {}", cargo_test())
 }
 
-/// Everything about one failure; the line that begins with `FAILED` says it all.
+/// Prints a failure report. The line that begins with `FAILED` is enough to replay the failure.
 pub fn print(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) {
     let seed = &job.seed;
     tell::print_tail(outcome, violation, if job.verbose { 60 } else { 25 });

@@ -1,18 +1,20 @@
-//! The ledger: which seeds ran clean on which commit, and which did not. Later runs extend it.
+//! The ledger, which records the seeds that passed and failed on each commit. Later runs continue
+//! from it.
 //!
-//! One line a run: `commit tier clean 1..5000,7000..9000 failed 17:rule`. Ranges leave out what
-//! failed. The file is part of the repository: a night that ran is a night that can be looked up.
+//! Each run has one line: `commit tier clean 1..5000,7000..9000 failed 17:rule`. The ranges exclude
+//! failed seeds. The file is checked in, so that the results of nightly runs can be looked up.
 
 use super::board::Totals;
 use super::failure::commit;
 use std::time::{Duration, Instant};
 
-/// How often a run that goes on enters what it has played.
+/// Interval at which a run in progress updates its ledger line.
 const EVERY: Duration = Duration::from_secs(600);
 
 pub const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ledger.txt");
 
-/// The first seed from `from` on that no line of this tier has.
+/// Returns the seed after the highest one that the ledger has for `tier`, or `from` if that is
+/// higher.
 pub fn next_seed(tier: &str, from: u64) -> u64 {
     let text = std::fs::read_to_string(PATH).unwrap_or_default();
     let ends = text.lines().filter_map(|line| {
@@ -24,27 +26,27 @@ pub fn next_seed(tier: &str, from: u64) -> u64 {
     ends.max().unwrap_or(0).max(from)
 }
 
-/// The line of a run that goes on: entered again and again, so that a night that is cut off is not
-/// lost.
+/// The current run's ledger line. It is rewritten periodically, so that an interrupted run keeps
+/// its results.
 #[derive(Default)]
-pub struct Entered {
+pub struct LedgerLine {
     line: Option<String>,
     at: Option<Instant>,
 }
 
-impl Entered {
+impl LedgerLine {
     pub fn is_due(&mut self) -> bool {
         self.at.get_or_insert_with(Instant::now).elapsed() > EVERY
     }
 
-    /// Enters what was played, in place of this run's last line. The file may have grown others
-    /// meanwhile, or be another one.
-    pub fn enter(&mut self, tier: &str, totals: &Totals) -> std::io::Result<()> {
+    /// Writes the totals to the ledger, replacing this run's previous line. The file may have
+    /// gained lines or been replaced in the meantime.
+    pub fn update(&mut self, tier: &str, totals: &Totals) -> std::io::Result<()> {
         self.at = Some(Instant::now());
         let line = line(tier, totals);
         let text = std::fs::read_to_string(PATH).unwrap_or_default();
         let text = replaced(&text, self.line.as_deref(), &line);
-        // Never half a ledger.
+        // Write and rename, so that the ledger is never left half written.
         let beside = format!("{PATH}.new");
         std::fs::write(&beside, text)?;
         std::fs::rename(&beside, PATH)?;
@@ -53,7 +55,8 @@ impl Entered {
     }
 }
 
-/// The ledger with `line` where `before` was, or at its end.
+/// Returns the ledger with `before` replaced by `line`, or with `line` appended if `before` is
+/// absent.
 fn replaced(text: &str, before: Option<&str>, line: &str) -> String {
     let mut lines: Vec<&str> = text.lines().collect();
     match lines.iter().rposition(|there| Some(*there) == before) {
@@ -87,7 +90,7 @@ fn line(tier: &str, totals: &Totals) -> String {
     )
 }
 
-/// Numbers as ranges, ends excluded.
+/// Formats seeds as comma-separated, half-open ranges.
 fn ranges(seeds: &[u64]) -> String {
     let mut sorted = seeds.to_vec();
     sorted.sort_unstable();

@@ -1,11 +1,11 @@
-//! Which seeds run, on which threads, and what is said about them.
+//! The runner: selects seeds, runs them on worker threads, and reports the results.
 //!
-//! Each seed gets a fresh OS thread: madsim's traps key hash maps and clocks by thread, and a
-//! panic then ends one seed only. Workers take seeds from one source; the main thread watches the
-//! wall clock, because a deadlock in real time is the one thing virtual time cannot see.
+//! Each seed gets a fresh OS thread, because madsim's libc overrides keep hash keys and clocks per
+//! thread, and so that a panic ends only one seed. Workers take seeds from a shared source. The
+//! main thread watches the wall clock, because virtual time cannot detect a real deadlock.
 //!
-//! A tier is a way to play a seed (`TIERS`); everything here is the same for all of them. What is
-//! asked for comes from the environment (`args`), what is said at the end from `board`.
+//! A tier (`TIERS`) is one way to run a seed, and the runner treats all tiers alike. `args` reads
+//! the options from the environment, and `board` prints the final report.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -33,7 +33,7 @@ use crate::rules;
 use crate::safety::Violation;
 use crate::tape::Tape;
 use crate::tier2;
-use crate::trace::Told;
+use crate::trace::Renderings;
 use crate::watch::Heard;
 use crate::world::{self, Sampled};
 use args::{Args, Mode};
@@ -44,17 +44,17 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What is to be played.
+/// One run of a seed, and what to record about it.
 #[derive(Clone, Debug, Default)]
 pub struct Job {
     pub seed: Seed,
-    /// Keep the story as text.
+    /// Whether to record the event log.
     pub verbose: bool,
-    /// Keep every decision (`Outcome::tape`).
+    /// Whether to record every random decision in `Outcome::tape`.
     pub record: bool,
-    /// List every place between two effects (`Outcome::places`).
+    /// Whether to list every possible crash point in `Outcome::places`.
     pub places: bool,
-    /// Decisions to follow instead of drawing them.
+    /// A tape whose decisions replace the random ones.
     pub tape: Option<Arc<Tape>>,
 }
 
@@ -64,28 +64,27 @@ impl Job {
     }
 }
 
-/// A way to play seeds.
+/// A simulator tier, which is one way to run seeds.
 pub struct Tier {
     pub name: &'static str,
-    /// Plays one seed to its end. Called on a thread of its own; may panic.
+    /// Runs one seed to its end. It is called on a dedicated thread, and may panic.
     pub play: fn(&Job) -> Outcome,
-    /// What a failure's report says of the plan, and what its hash is taken of.
+    /// Returns the summary of a seed's plan, which a failure report prints and hashes.
     pub plan: fn(&Seed) -> String,
-    /// Seeds of the default run, regressions apart.
+    /// The seeds of the default run, in addition to the regression seeds.
     pub seeds: std::ops::Range<u64>,
-    /// The default run starts no further seed of this tier after this long.
+    /// Time after which the default run starts no more seeds of this tier.
     pub budget: Duration,
 }
 
-/// To add a tier: one entry here. `QUORATE_TIER` picks one by name or number.
+/// All tiers; a new tier needs only an entry here. `QUORATE_TIER` selects one by name or number.
 pub const TIERS: &[Tier] = &[MEMBERS, SERVERS];
 
 const MEMBERS: Tier = Tier {
     name: "members",
     play: |job| {
-        // Members of this tier know nothing of madsim; its runtime stands around them so that a
-        // clock or a random number that is asked for by mistake is the seed's and not the
-        // machine's.
+        // This tier does not use madsim's executor for scheduling. It runs inside madsim so that an
+        // accidental use of the clock or of randomness still depends only on the seed.
         simulated(job.seed.number, async {
             let plan = match &job.tape {
                 Some(tape) => tape.plan().expect("a tape that was read has a plan"),
@@ -107,7 +106,7 @@ const SERVERS: Tier = Tier {
     budget: Duration::from_secs(30),
 };
 
-/// What came of one seed.
+/// The result of running one seed.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub trace: u64,
@@ -121,21 +120,21 @@ pub struct Outcome {
     pub checked: Sampled,
     pub faults: Counters,
     pub violation: Option<Violation>,
-    /// The story as text, if it was kept.
+    /// The event log as text, if it was recorded.
     pub lines: Vec<String>,
-    /// And otherwise.
-    pub told: Told,
+    /// The key events and the timeline data, if the event log was recorded.
+    pub told: Renderings,
     pub tape: Option<Tape>,
     pub pairs: BTreeMap<Pair, PairCount>,
     pub places: Vec<Place>,
-    /// The place where it was to crash was there, and it did.
+    /// Whether the run reached the requested crash point and crashed there.
     pub point_reached: bool,
-    /// Abstract states of the protocol (`coverage`).
+    /// The abstract protocol states that the run reached (see `coverage`).
     pub states: Set<u64>,
     pub probes: BTreeMap<&'static str, u64>,
 }
 
-/// Runs to fill gaps in the crash pairs take no longer.
+/// Maximum time spent on extra runs for pairs of effects that have had no crash between them.
 const FILL_MAX: Duration = Duration::from_secs(600);
 
 pub fn main() -> ExitCode {
@@ -151,7 +150,7 @@ pub fn main() -> ExitCode {
         }
     };
     play::install_panic_hook();
-    // Now, and not when a line is printed: hours later the working tree may be another one.
+    // Cache the commit now, because the working tree may change during a long run.
     failure::commit();
     match args.mode {
         Mode::Same(times) => same::compare_many(&args, times),
@@ -173,7 +172,7 @@ pub fn main() -> ExitCode {
             print_tables();
             ExitCode::SUCCESS
         }
-        Mode::Play | Mode::Nightly => play_tiers(&args),
+        Mode::Run | Mode::Nightly => run_tiers(&args),
     }
 }
 
@@ -189,9 +188,9 @@ fn print_tables() {
     }
 }
 
-fn play_tiers(args: &Args) -> ExitCode {
-    // The referees are tested before the game: each must notice what was spoilt on purpose.
-    let mut failed = if args.child { 0 } else { controls::run(args.is_whole()) };
+fn run_tiers(args: &Args) -> ExitCode {
+    // Run the checker self-tests first: each checker must detect a deliberately wrong observation.
+    let mut failed = if args.child { 0 } else { controls::run(args.is_full_run()) };
     let mut passed = 0;
     for tier in &args.tiers {
         let board = Board::new(tier, args);
@@ -199,11 +198,11 @@ fn play_tiers(args: &Args) -> ExitCode {
         if !args.child {
             same::compare_processes(&board);
         }
-        if board.is_whole_run() {
+        if board.is_bulk_run() {
             points::fill(&board, (args.budget_of(tier).min(FILL_MAX * 10)) / 10);
         }
         board.summary();
-        board.enter_in_ledger();
+        board.update_ledger();
         passed += board.passed();
         failed += board.failed();
     }

@@ -1,4 +1,4 @@
-//! One seed on one thread of its own, and what a panic said.
+//! Runs a seed on a dedicated thread, and captures its panic message.
 
 use super::{Job, Outcome, Tier};
 use crate::safety::{Checked, broken};
@@ -10,13 +10,13 @@ thread_local! {
     static LAST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// What the newest panic of this thread said.
+/// Takes the message of this thread's latest panic.
 pub fn take_panic() -> String {
     LAST_PANIC.with(|p| p.borrow_mut().take()).unwrap_or_default()
 }
 
-/// Panics are part of the game: they are kept, with the product's and the simulator's own frames,
-/// instead of being printed between the seeds.
+/// Installs a panic hook that stores the message and the product's and simulator's stack frames
+/// instead of printing them. Panics are an expected kind of failure.
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|info| {
         let trace = std::backtrace::Backtrace::force_capture().to_string();
@@ -25,13 +25,13 @@ pub fn install_panic_hook() {
             .filter(|l| l.contains("quorate::") || l.contains("at ./s"))
             .take(24)
             .collect();
-        let said = format!("{info}\n{}", ours.join("\n"));
-        LAST_PANIC.with(|p| *p.borrow_mut() = Some(said));
+        let message = format!("{info}\n{}", ours.join("\n"));
+        LAST_PANIC.with(|p| *p.borrow_mut() = Some(message));
     }));
 }
 
-/// Runs something on a fresh thread and gives back what came of it, or what its panic said.
-pub fn apart<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+/// Calls `run` on a fresh thread, and returns its result or its panic message.
+pub fn on_fresh_thread<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     let caught = move || {
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).map_err(|_| take_panic())
     };
@@ -43,17 +43,17 @@ pub fn apart<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Res
         .expect("panics are caught inside")
 }
 
-/// Plays something on madsim's executor: whatever clock or random number it asks for is the seed's.
+/// Runs a future on madsim's executor, where time and randomness depend only on `seed`.
 pub fn simulated<F: Future>(seed: u64, play: F) -> F::Output {
     let config = madsim::Config::default();
     madsim::runtime::Runtime::with_seed_and_config(seed, config).block_on(play)
 }
 
-/// Plays one seed on a thread of its own.
-pub fn play_apart(tier: &'static Tier, job: &Job) -> Outcome {
+/// Runs one seed on a dedicated thread. A panic becomes a violation of the `panic` invariant.
+pub fn run_isolated(tier: &'static Tier, job: &Job) -> Outcome {
     let job = job.clone();
-    apart(move || (tier.play)(&job)).unwrap_or_else(|said| Outcome {
-        violation: Checked::err(broken!("panic", said)),
+    on_fresh_thread(move || (tier.play)(&job)).unwrap_or_else(|message| Outcome {
+        violation: Checked::err(broken!("panic", message)),
         ..Outcome::default()
     })
 }

@@ -1,12 +1,13 @@
-//! The crash-point enumerator: one seed again and again, with a crash after effect `k` each time.
+//! The crash-point enumerator, which reruns one seed with a crash after a different effect each
+//! time.
 //!
-//! The seed is played once to list every place between two effects. Then each is played with a
-//! crash there and with every outcome of the disk: all un-synced writes kept, none, the latest
-//! only, each by chance. Where there are too many, every pair of kinds gets its share first.
+//! A first run lists every crash point between two effects. Each point is then run with every crash
+//! mode of the disk, which keeps all unsynced writes, none, only the latest, or a random subset.
+//! Unless all points are requested, a few are sampled for each pair of effect kinds.
 
 use super::board::Board;
 use super::failure::{self, Class};
-use super::play::play_apart;
+use super::play::run_isolated;
 use super::{Job, Tier, lock};
 use crate::effects::{self, Pair, PairCount, Place};
 use crate::plan::Seed;
@@ -21,11 +22,11 @@ use std::time::{Duration, Instant};
 
 const MODES: [CrashMode; 4] =
     [CrashMode::All, CrashMode::None, CrashMode::Random, CrashMode::Reverse];
-/// Places of one pair that are played unless all are asked for.
+/// Number of crash points run for each pair of effects, unless all are requested.
 const PLACES_PER_PAIR: usize = 6;
 
-/// Does something with each item, on all cores.
-fn with_each<T: Sync>(items: &[T], act: impl Fn(&T) + Sync) {
+/// Calls `act` on each item, in parallel on all cores.
+fn for_each_parallel<T: Sync>(items: &[T], act: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     let workers = std::thread::available_parallelism().map_or(2, usize::from);
     std::thread::scope(|scope| {
@@ -41,7 +42,7 @@ fn with_each<T: Sync>(items: &[T], act: impl Fn(&T) + Sync) {
 
 pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
     let started = Instant::now();
-    let outcome = play_apart(tier, &Job { places: true, ..first.clone() });
+    let outcome = run_isolated(tier, &Job { places: true, ..first.clone() });
     if let Some(violation) = &outcome.violation {
         failure::print(tier, first, &outcome, violation);
         return ExitCode::FAILURE;
@@ -60,10 +61,10 @@ pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
         .flat_map(|place| MODES.into_iter().map(move |mode| Point { place, mode }))
         .collect();
     let sums = Mutex::new((BTreeMap::<Pair, PairCount>::new(), 0_usize, 0_usize));
-    with_each(&points, |point| {
+    for_each_parallel(&points, |point| {
         let seed = Seed { point: Some(*point), ..first.seed.clone() };
         let job = Job { seed, ..first.clone() };
-        let outcome = play_apart(tier, &job);
+        let outcome = run_isolated(tier, &job);
         let mut sums = lock(&sums);
         sums.1 += usize::from(outcome.point_reached);
         let pair = sums.0.entry(point.place.pair).or_default();
@@ -90,12 +91,12 @@ pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Seeds that are looked through for a missing pair although none of its was seen there.
+/// Number of additional seeds searched for an uncovered pair, besides those known to contain one.
 const OTHERS_MAX: usize = 20;
 
-/// Pairs that chance has not crashed in yet are crashed in on purpose: seeds that ran clean are played
-/// again with a crash at a place of such a pair, until every pair has one or the time is up. Those
-/// that are known to have such a pair come first.
+/// Covers the pairs of effects between which no random crash has occurred. Reruns passing seeds
+/// with a crash at such a pair, until every pair is covered or `budget` is used up. Seeds known to
+/// contain such a pair are tried first.
 pub fn fill(board: &Board, budget: Duration) {
     let started = Instant::now();
     let seeds: Vec<Seed> = {
@@ -107,13 +108,13 @@ pub fn fill(board: &Board, budget: Duration) {
         known.chain(others).filter(|seed| listed.insert(seed.clone())).collect()
     };
     let runs = AtomicUsize::new(0);
-    with_each(&seeds, |seed| {
+    for_each_parallel(&seeds, |seed| {
         let missing = lock(&board.totals).pairs.values().any(|c| c.crashed == 0);
         if !missing || started.elapsed() > budget {
             return;
         }
         let job = Job { places: true, ..Job::new(seed.clone()) };
-        let places = play_apart(board.tier, &job).places;
+        let places = run_isolated(board.tier, &job).places;
         let mut rng = Prng::stream(seed.number, "fill");
         for (pair, places) in by_pair(&places) {
             let hit = lock(&board.totals).pairs.get(&pair).is_some_and(|c| c.crashed > 0);
@@ -123,7 +124,7 @@ pub fn fill(board: &Board, budget: Duration) {
             let place = places[rng.below(places.len() as u64) as usize];
             let mode = MODES[rng.below(MODES.len() as u64) as usize];
             let job = Job::new(Seed { point: Some(Point { place, mode }), ..seed.clone() });
-            let mut outcome = play_apart(board.tier, &job);
+            let mut outcome = run_isolated(board.tier, &job);
             runs.fetch_add(1, Ordering::Relaxed);
             effects::merge(&mut lock(&board.totals).pairs, &outcome.pairs);
             if let Some(violation) = outcome.violation.take() {
@@ -143,7 +144,7 @@ fn by_pair(places: &[Place]) -> BTreeMap<Pair, Vec<Place>> {
     by_pair
 }
 
-/// All places, or of each pair a few, from all over the run.
+/// Returns all crash points, or a few for each pair of effects, spread over the whole run.
 fn choose(places: &[Place], all: bool) -> Vec<Place> {
     if all {
         return places.to_vec();

@@ -1,12 +1,12 @@
-//! One seed, one history: compared over threads and over processes.
+//! Determinism checks: a seed must produce the same trace on other threads and in other processes.
 //!
-//! Another process has other addresses, other hasher keys and another environment: what leaks
-//! from any of them into a history shows as another hash.
+//! Another process has different addresses, hasher keys and environment variables. If any of them
+//! leaks into a run, the trace hash changes.
 
 use super::args::{Args, Seeds};
-use super::board::{Board, compared};
+use super::board::{Board, check_same_trace};
 use super::failure::replay_command;
-use super::play::play_apart;
+use super::play::run_isolated;
 use super::{Job, Outcome, Tier, lock};
 use crate::plan::Seed;
 use std::collections::BTreeMap;
@@ -15,11 +15,11 @@ use std::process::{Command, ExitCode, Stdio};
 /// The trace's hash and the number of events.
 type History = (u64, u64);
 
-/// Seeds that one other process plays; more would say no more.
+/// Maximum number of seeds rerun in a child process. More would add little confidence.
 const PROCESS_SEEDS_MAX: usize = 64;
 
-/// Plays seeds in another process of this same program: what its lines say, in their order.
-fn elsewhere(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, String> {
+/// Runs seeds in a child process of this executable, and returns their results in output order.
+fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, String> {
     let exe = std::env::current_exe().map_err(|e| format!("no path to this program: {e}"))?;
     let list: Vec<String> = seeds.iter().map(|s| s.to_string()).collect();
     let mut command = Command::new(exe);
@@ -30,7 +30,7 @@ fn elsewhere(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, Strin
         .env("QUORATE_CHILD", "1")
         .env("QUORATE_TIER", tier.name)
         .env("QUORATE_SEEDS", list.join(","))
-        // The environment lies at the top of the stack: other addresses for everything.
+        // The environment sits at the top of the stack, so padding it shifts all stack addresses.
         .env("QUORATE_NOISE", "x".repeat(4_000))
         .stderr(Stdio::inherit())
         .output()
@@ -48,15 +48,16 @@ fn elsewhere(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, Strin
     Ok(found)
 }
 
-/// Plays what was played twice a third time, in another process.
+/// Reruns a sample of the seeds that ran twice in a child process, and reports any trace that
+/// differs.
 pub fn compare_processes(board: &Board) {
     let twice = lock(&board.totals).twice.clone();
-    if twice.is_empty() || board.plays_a_tape() {
+    if twice.is_empty() || board.replays_tape() {
         return;
     }
     let step = twice.len().div_ceil(PROCESS_SEEDS_MAX);
     let seeds: Vec<&Seed> = twice.keys().step_by(step).collect();
-    let there: BTreeMap<Seed, History> = match elsewhere(board.tier, &seeds) {
+    let there: BTreeMap<Seed, History> = match run_in_child(board.tier, &seeds) {
         Ok(found) => found.into_iter().collect(),
         Err(text) => {
             println!("{text}");
@@ -72,7 +73,7 @@ pub fn compare_processes(board: &Board) {
             continue;
         }
         let outcome = Outcome { trace: here.0, events: here.1, ..Outcome::default() };
-        let Err(violation) = compared(&outcome, other.0, other.1) else { continue };
+        let Err(violation) = check_same_trace(&outcome, other.0, other.1) else { continue };
         println!("in another process: {}", violation.detail);
         let outcome = Outcome { violation: Some(violation), ..outcome };
         board.report(&Job::new(seed.clone()), outcome, false);
@@ -80,7 +81,8 @@ pub fn compare_processes(board: &Board) {
     println!("{equal} seeds gave the same trace in another process");
 }
 
-/// Plays one seed so many times, half of them in other processes, and says whether all agree.
+/// Runs one seed `times` times, half of them in child processes, and reports whether all traces
+/// agree.
 pub fn compare_many(args: &Args, times: u64) -> ExitCode {
     let Seeds::List(list) = &args.seeds else {
         println!("QUORATE_SAME needs QUORATE_SEED");
@@ -92,7 +94,7 @@ pub fn compare_many(args: &Args, times: u64) -> ExitCode {
     let mut hashes: BTreeMap<History, u64> = BTreeMap::new();
     for _ in 0..processes {
         let batch: Vec<&Seed> = (0..per_process).map(|_| seed).collect();
-        match elsewhere(tier, &batch) {
+        match run_in_child(tier, &batch) {
             Ok(found) => found.into_iter().for_each(|(_, h)| *hashes.entry(h).or_default() += 1),
             Err(text) => println!("{text}"),
         }
@@ -106,7 +108,7 @@ pub fn compare_many(args: &Args, times: u64) -> ExitCode {
                 scope.spawn(move || {
                     (0..share(w))
                         .map(|_| {
-                            let outcome = play_apart(tier, &Job::new(seed.clone()));
+                            let outcome = run_isolated(tier, &Job::new(seed.clone()));
                             (outcome.trace, outcome.events)
                         })
                         .collect::<Vec<_>>()

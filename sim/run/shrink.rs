@@ -1,14 +1,16 @@
-//! The shrinker: takes decisions off a failing tape for as long as it fails in the same way.
+//! The shrinker, which removes decisions from a failing tape while it still fails in the same way.
 //!
-//! Delta debugging, from the coarse to the fine: what lies after the failure, whole kinds, whole
-//! clients and links, a smaller cluster, then halves, quarters and single decisions, then shorter
-//! times, then parts under another noise, then two decisions at once. The class of the failure
-//! stays fixed: the rule, and for panics the place in the code.
-//! Candidates are played on all cores; the first in order that still fails is taken, so that a
-//! tape shrinks to the same tape however many cores there are.
+//! It uses delta debugging, from coarse to fine. It tries to drop everything after the failure,
+//! then whole kinds of decisions, clients and links. It then tries a smaller cluster; dropping
+//! halves, quarters and single decisions; shorter times; dropping parts with the noise stream
+//! reseeded; and dropping pairs of decisions. The failure must keep its class: the invariant and,
+//! for a panic, the source location.
+//!
+//! Candidates run on all cores. The first failing candidate in order is accepted, so the result
+//! does not depend on the number of cores.
 
 use super::failure::{self, Class};
-use super::play::play_apart;
+use super::play::run_isolated;
 use super::{Job, Outcome, Tier};
 use crate::plan::Seed;
 use crate::tape::{Decision, Fate, Tape};
@@ -17,10 +19,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Pairs of decisions that are made ready at a time.
+/// Number of candidate tapes that `drop_pairs` builds at a time.
 const PAIRS_AT_ONCE: usize = 16;
 
-/// Noises that are tried for one part; parts are halves, quarters and so on, down to this.
+/// Number of noise seeds tried for each dropped part. The parts are halves, quarters and so on,
+/// down to `1 / PARTS_MAX` of the tape.
 const NOISES_PER_PART: u64 = 12;
 const PARTS_MAX: usize = 16;
 
@@ -29,19 +32,19 @@ struct Search {
     seed: Seed,
     class: Class,
     best: Tape,
-    /// When the best one fails.
+    /// Virtual time at which the `best` tape fails.
     end_us: u64,
     deadline: Instant,
     workers: usize,
     runs: u64,
-    /// How many other noises have been tried.
+    /// Number of noise seeds used so far.
     noises: u64,
 }
 
-/// Shrinks a seed's failure and writes what is left to a file.
+/// Shrinks a failing run, and writes the resulting tape to a file.
 pub fn shrink(tier: &'static Tier, first: &Job, budget: Duration) -> ExitCode {
     let started = Instant::now();
-    let outcome = play_apart(tier, &Job { record: true, ..first.clone() });
+    let outcome = run_isolated(tier, &Job { record: true, ..first.clone() });
     let Some(violation) = &outcome.violation else {
         println!("seed {} does not fail: nothing to shrink", first.seed);
         return ExitCode::FAILURE;
@@ -83,21 +86,22 @@ pub fn shrink(tier: &'static Tier, first: &Job, budget: Duration) -> ExitCode {
 impl Search {
     fn play(&self, tape: &Tape) -> Outcome {
         let tape = Some(Arc::new(tape.clone()));
-        play_apart(self.tier, &Job { tape, ..Job::new(self.seed.clone()) })
+        run_isolated(self.tier, &Job { tape, ..Job::new(self.seed.clone()) })
     }
 
     fn fails(&self, outcome: &Outcome) -> bool {
         outcome.violation.as_ref().is_some_and(|v| Class::of(v) == self.class)
     }
 
-    fn late(&self) -> bool {
+    fn is_past_deadline(&self) -> bool {
         Instant::now() > self.deadline
     }
 
-    /// Plays candidates until one fails as it should, and takes the first such.
+    /// Runs the candidates, and makes the first that fails in the same way the new `best`. Returns
+    /// its index.
     fn take(&mut self, candidates: Vec<Tape>) -> Option<usize> {
         for (batch, tapes) in candidates.chunks(self.workers).enumerate() {
-            if self.late() {
+            if self.is_past_deadline() {
                 return None;
             }
             self.runs += tapes.len() as u64;
@@ -117,7 +121,7 @@ impl Search {
     }
 
     fn run(&mut self) {
-        self.cut_behind();
+        self.drop_after_failure();
         loop {
             let before = (self.best.clone(), self.end_us);
             self.drop_kinds();
@@ -126,14 +130,14 @@ impl Search {
             self.drop_chunks(|d| matches!(d, Decision::Act { .. }));
             self.drop_chunks(|d| matches!(d, Decision::Call(_)));
             self.shorter_times();
-            self.cut_behind();
+            self.drop_after_failure();
             println!(
                 "  {} events after {} runs, fails at {:.3}s",
                 self.best.events(),
                 self.runs,
                 self.end_us as f64 / 1e6
             );
-            if self.late() {
+            if self.is_past_deadline() {
                 return;
             }
             let stuck = before == (self.best.clone(), self.end_us);
@@ -143,13 +147,14 @@ impl Search {
         }
     }
 
-    /// A part of the tape, if what no line decides (delays, the order of things) may be drawn anew.
-    /// In a chain of elections every link is needed, because all that follows hangs on it; but often
-    /// a shorter chain does as well, with another noise.
+    /// Tries to drop a part of the tape while reseeding the noise stream, which decides what the
+    /// tape does not (delays and ordering). In a chain of elections each step depends on the
+    /// previous one, so none can be dropped, but with different noise a shorter chain often fails
+    /// too.
     fn drop_under_other_noise(&mut self) -> bool {
         let events = self.best.events();
         let mut parts = 2;
-        while parts <= PARTS_MAX.min(events) && !self.late() {
+        while parts <= PARTS_MAX.min(events) && !self.is_past_deadline() {
             let size = events.div_ceil(parts);
             for first in (0..events).step_by(size) {
                 let gone: Vec<usize> = (first..events.min(first + size)).collect();
@@ -165,14 +170,15 @@ impl Search {
         false
     }
 
-    /// Two decisions at once: a crash and its restart, a call and the message that delays it.
-    /// Neighbours in time first. Whether any pair could go.
+    /// Tries to drop two decisions at once, such as a crash and its restart, or a call and the
+    /// message that delays it. Pairs that are close in time are tried first. Returns whether any
+    /// pair was dropped.
     fn drop_pairs(&mut self) -> bool {
         let mut any = false;
         let mut apart = 1;
         while apart < self.best.events() {
             let mut first = 0;
-            while first + apart < self.best.events() && !self.late() {
+            while first + apart < self.best.events() && !self.is_past_deadline() {
                 let last = self.best.events() - apart;
                 let tapes: Vec<Tape> = (first..last)
                     .take(PAIRS_AT_ONCE)
@@ -192,7 +198,7 @@ impl Search {
         any
     }
 
-    /// Without these events, counted in the order of time.
+    /// Returns the best tape without the events in `gone`, which are positions in time order.
     fn without_events(&self, gone: &[usize]) -> Tape {
         let events = self.best.0.iter().enumerate().filter(|(_, d)| time_of(d).is_some());
         let mut in_time: Vec<(Option<u64>, usize)> =
@@ -207,15 +213,15 @@ impl Search {
         Tape(self.best.0.iter().filter(|d| !gone(d)).cloned().collect())
     }
 
-    /// With another decision in this place.
+    /// Returns the best tape with the decision at index `at` replaced.
     fn with(&self, at: usize, decision: Decision) -> Tape {
         let mut tape = self.best.clone();
         tape.0[at] = decision;
         tape
     }
 
-    /// What is decided after the failure decides nothing.
-    fn cut_behind(&mut self) {
+    /// Drops the decisions after the failure, which cannot affect it.
+    fn drop_after_failure(&mut self) {
         let end = self.end_us;
         let cut = self.without(|d| time_of(d).is_some_and(|at| at > end));
         if cut != self.best {
@@ -223,7 +229,8 @@ impl Search {
         }
     }
 
-    /// Whole kinds at once: all lost messages, one client, every act of a name.
+    /// Tries to drop whole categories, such as all lost messages, one client's calls, or all faults
+    /// of one kind.
     fn drop_kinds(&mut self) {
         let mut kinds: Vec<String> = self.best.0.iter().flat_map(kinds_of).collect();
         kinds.sort();
@@ -236,7 +243,8 @@ impl Search {
         }
     }
 
-    /// Fewer members, groups, clients and faults; a calmer network; an earlier end.
+    /// Tries a simpler plan: fewer members, groups, clients and faults, shorter latencies, and an
+    /// earlier end.
     fn smaller_plan(&mut self) {
         let end_us = self.end_us;
         let fields: Vec<(usize, String, String)> = self
@@ -265,8 +273,8 @@ impl Search {
         let mut size = count(&self.best);
         while size > 0 {
             let mut from = 0;
-            while from < count(&self.best) && !self.late() {
-                // As many neighbouring chunks at once as there are cores.
+            while from < count(&self.best) && !self.is_past_deadline() {
+                // Try one adjacent chunk per core.
                 let starts: Vec<usize> = (0..self.workers)
                     .map(|w| from + w * size)
                     .filter(|start| *start < count(&self.best))
@@ -283,7 +291,7 @@ impl Search {
                 });
                 let tapes = tapes.collect();
                 match self.take(tapes) {
-                    // What came before the chunk is needed, what comes after is untried.
+                    // The chunks before the hit are needed, and those after it are still untried.
                     Some(hit) => from = starts[hit],
                     None => from += size * self.workers,
                 }
@@ -292,7 +300,7 @@ impl Search {
         }
     }
 
-    /// Shorter pauses, outages and delays, each as short as it goes.
+    /// Shortens each pause, outage and delay as far as possible.
     fn shorter_times(&mut self) {
         let mut at = 0;
         while at < self.best.0.len() {
@@ -300,7 +308,7 @@ impl Search {
                 .into_iter()
                 .map(|decision| self.with(at, decision))
                 .collect();
-            if self.late() || candidates.is_empty() || self.take(candidates).is_none() {
+            if self.is_past_deadline() || candidates.is_empty() || self.take(candidates).is_none() {
                 at += 1;
             }
         }
@@ -308,7 +316,7 @@ impl Search {
 
     fn finish(self, took: Duration) -> ExitCode {
         let name = self.seed.to_string().replace(['/', ':'], "-");
-        // Not there where cargo builds elsewhere.
+        // `target/` may not exist, if cargo builds elsewhere.
         let folder = format!("{}/target", crate::repository().display());
         let path = format!("{folder}/seed-{name}.tape");
         let text = format!(
@@ -336,7 +344,7 @@ impl Search {
     }
 }
 
-/// The same decisions under the noise of that number.
+/// Returns the tape with the noise stream reseeded to variant `number`.
 fn with_noise(tape: &Tape, number: u64) -> Tape {
     let renamed = |decision: &Decision| match decision {
         Decision::Plan { field, value } if field == "name" => {
@@ -359,7 +367,8 @@ fn time_of(d: &Decision) -> Option<u64> {
     }
 }
 
-/// The groups that a decision can go with, the widest first in the order of names.
+/// Returns the categories that a decision belongs to. The numeric prefixes make broader categories
+/// sort first.
 fn kinds_of(d: &Decision) -> Vec<String> {
     match d {
         Decision::Plan { .. } => Vec::new(),
@@ -385,7 +394,7 @@ fn kinds_of(d: &Decision) -> Vec<String> {
     }
 }
 
-/// Simpler values for a field of the plan, the simplest first.
+/// Returns simpler values for a field of the plan, simplest first.
 fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
     let texts = |list: &[u64]| {
         let now: u64 = value.parse().unwrap_or(0);
@@ -397,7 +406,8 @@ fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
         "key_stem_bytes" => texts(&[0]),
         "clients" => texts(&[1, 2, 3]),
         "turn_us" | "sync_us" | "apply_us" | "write_us" => texts(&[1]),
-        // The end of the disturbances, if the failure needs the end; else only what is after it.
+        // Try to end fault injection early, in case the failure is in the final checks. The last
+        // candidate cuts only the time after the failure.
         "chaos_us" => texts(&[1_000_000, 2_000_000, 4_000_000, end_us.saturating_add(1)]),
         "faults" => {
             let on = value.match_indices(": true");
@@ -411,7 +421,7 @@ fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
     }
 }
 
-/// The same with less time in it.
+/// Returns variants of a decision with shorter durations.
 fn shorter(d: &Decision) -> Vec<Decision> {
     const LEAST_US: u64 = 2_000;
     let less = |us: u64| [us / 8, us / 2].into_iter().filter(|us| *us >= LEAST_US);

@@ -1,19 +1,18 @@
-//! The story of one run, for whoever wants to see it: its newest turns in the terminal, all of it
-//! in a file.
+//! Outputs a run's event log: the last key events to the terminal, or the whole log to a file.
 
 use super::failure::replay_command;
 use super::{Job, Outcome, Tier};
 use crate::safety::Violation;
 use crate::trace::{html, text};
 
-/// Writes the story into the file that was asked for: a picture if its name ends so, else text.
+/// Writes the event log to `path`, as a timeline if the name ends in `.html` and as text otherwise.
 pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: Option<&Violation>) {
-    let content = if path.ends_with(".html") && !outcome.told.picture.is_empty() {
+    let content = if path.ends_with(".html") && !outcome.told.timeline.is_empty() {
         let plan = (tier.plan)(&job.seed);
         let replay = replay_command(tier, &job.seed);
         let seed = job.seed.to_string();
         let caption = html::Caption { seed: &seed, violation, plan: &plan, replay: &replay };
-        html::page(&caption, &outcome.told.picture)
+        html::page(&caption, &outcome.told.timeline)
     } else {
         format!("{}\n{}\n", text::HEAD, outcome.lines.join("\n"))
     };
@@ -23,7 +22,7 @@ pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: O
     }
 }
 
-/// Prints the newest turns of the story, of the group that the violation is about if it names one.
+/// Prints the last key events. If the violation names a group, events of other groups are omitted.
 pub fn print_tail(outcome: &Outcome, violation: &Violation, lines_max: usize) {
     let group: String = match violation.detail.split_once("group ") {
         Some((_, rest)) => rest.chars().take_while(char::is_ascii_digit).collect(),
@@ -36,8 +35,8 @@ pub fn print_tail(outcome: &Outcome, violation: &Violation, lines_max: usize) {
             None => true,
         }
     };
-    let turns = if outcome.told.turns.is_empty() { &outcome.lines } else { &outcome.told.turns };
-    let newest: Vec<&String> = turns.iter().rev().filter(about).take(lines_max).collect();
+    let key_lines = if outcome.told.key_lines.is_empty() { &outcome.lines } else { &outcome.told.key_lines };
+    let newest: Vec<&String> = key_lines.iter().rev().filter(about).take(lines_max).collect();
     if !newest.is_empty() {
         println!("    {}", text::HEAD);
     }
