@@ -1,12 +1,12 @@
-//! The list of mistakes: its form, and where each one goes into the source.
+//! Parses the list of mutants, and inserts them into the source.
 //!
-//! A `find` text must occur exactly once in its file, however it is broken into lines, and no two may
-//! overlap, so that all mistakes fit into one copy of the tree, each after a switch of its own.
+//! A `find` text must occur exactly once in its file, ignoring whitespace. No two may overlap, so
+//! that all mutants fit into one copy of the tree, each behind its own switch.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// One deliberate mistake, as `list.txt` describes it.
+/// One deliberate bug, as `list.txt` describes it.
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
     pub name: String,
@@ -15,13 +15,13 @@ pub struct Mutant {
     pub find: String,
     pub replace: String,
     pub why: String,
-    /// Rules that should see it.
+    /// The invariants that should detect the mutant.
     pub by: String,
-    /// For one that was not seen: what the simulator would need.
+    /// For an undetected mutant, what the simulator would need in order to detect it.
     pub lacks: String,
 }
 
-/// Reads the list. The error names the line.
+/// Parses the text of `list.txt`. An error names the line or the mutant.
 pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
     let mut mutants: Vec<Mutant> = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -65,7 +65,7 @@ pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
     Ok(mutants)
 }
 
-/// The mistakes by file, each with its number, which is its switch.
+/// Groups the mutants by file, each with its index, which identifies its switch.
 pub fn by_file(mutants: &[Mutant]) -> BTreeMap<&str, Vec<(usize, &Mutant)>> {
     let mut files: BTreeMap<&str, Vec<(usize, &Mutant)>> = BTreeMap::new();
     for (number, mutant) in mutants.iter().enumerate() {
@@ -74,8 +74,8 @@ pub fn by_file(mutants: &[Mutant]) -> BTreeMap<&str, Vec<(usize, &Mutant)>> {
     files
 }
 
-/// `source` with every mistake of its file put in.
-pub fn plant(source: &str, mutants: &[(usize, &Mutant)]) -> Result<String, String> {
+/// Returns `source` with all of `mutants` inserted.
+pub fn insert_mutants(source: &str, mutants: &[(usize, &Mutant)]) -> Result<String, String> {
     let mut places: Vec<(Range<usize>, String)> = Vec::new();
     for (number, mutant) in mutants {
         let at = place(source, mutant)?;
@@ -86,11 +86,11 @@ pub fn plant(source: &str, mutants: &[(usize, &Mutant)]) -> Result<String, Strin
     if let Some(pair) = places.windows(2).find(|pair| pair[0].0.end > pair[1].0.start) {
         return Err(format!("two mistakes share the text {:?}", &source[pair[1].0.clone()]));
     }
-    let mut planted = source.to_string();
+    let mut mutated = source.to_string();
     for (at, text) in places.into_iter().rev() {
-        planted.replace_range(at, &text);
+        mutated.replace_range(at, &text);
     }
-    Ok(planted)
+    Ok(mutated)
 }
 
 fn place(source: &str, mutant: &Mutant) -> Result<Range<usize>, String> {
@@ -111,7 +111,8 @@ fn place(source: &str, mutant: &Mutant) -> Result<Range<usize>, String> {
     }
 }
 
-/// The module that the copy's library gets: one switch of the environment, read once.
+/// Returns the source of the copy's `mutant` module, which reads the active mutant from the
+/// environment once.
 pub fn switch_module(mutants: &[Mutant]) -> String {
     let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name.as_str()).collect();
     format!(

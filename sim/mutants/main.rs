@@ -1,21 +1,21 @@
-//! Deliberate mistakes: does the simulator notice them?
+//! Mutation testing: checks whether the simulator detects deliberate bugs.
 //!
 //! ```sh
-//! cargo test --test mutants                                # the list fits the source, each once
-//! cargo test --test mutants -- run                         # the table; what was seen is kept
-//! cargo test --test mutants -- run --limit 2000            # tries the unseen ones for longer
-//! cargo test --test mutants -- run NAME ...                # only these
-//! cargo test --test mutants -- run --unseen                # the unseen ones from the first seed
-//! cargo test --test mutants -- run --again                 # from the first seed, seen or not
-//! cargo test --test mutants -- run --built                 # with the copy as it was built last
-//! cargo test --test mutants -- table                       # what was seen, and by which rule
+//! cargo test --test mutants                        # checks that each mutant applies exactly once
+//! cargo test --test mutants -- run                 # runs undetected mutants, saves the results
+//! cargo test --test mutants -- run --limit 2000    # tries more seeds for the undetected mutants
+//! cargo test --test mutants -- run NAME ...        # runs only these mutants
+//! cargo test --test mutants -- run --unseen        # restarts undetected mutants at the first seed
+//! cargo test --test mutants -- run --again         # restarts all mutants at the first seed
+//! cargo test --test mutants -- run --built         # reuses the last build
+//! cargo test --test mutants -- table               # shows which invariant detected each mutant
 //! ```
 //!
-//! `run` copies the tree to `target/mutants/tree`, puts all mistakes of `list.txt` in, each after
-//! a switch (the environment variable `MUTANT` names the one that is on), builds the
-//! simulator there once, and lets it play seeds with one mistake at a time until a rule is
-//! violated. What came of it is kept in `found.txt`. First the copy runs without any mistake:
-//! that must be clean. The product's own source has no switches.
+//! `run` copies the source tree to `target/mutants/tree`, inserts all mutants from `list.txt`, and
+//! builds the simulator there once. Each mutant is behind a switch, and the environment variable
+//! `MUTANT` names the active one. The copy must first pass with no mutant active. It then runs
+//! seeds with one mutant at a time until an invariant is violated, and the results are saved in
+//! `found.txt`. The product's own source has no switches.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -44,7 +44,7 @@ fn read(path: &Path) -> Result<String, String> {
     fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Every mistake has its place in the source, exactly one.
+/// Checks that each mutant matches the source exactly once, and returns the number of mutants.
 fn check() -> Result<usize, String> {
     let root = root();
     let mutants = mutants(&root)?;
@@ -52,10 +52,10 @@ fn check() -> Result<usize, String> {
     for (file, of_file) in list::by_file(&mutants) {
         let source = read(&root.join(file))?;
         for one in &of_file {
-            wrong.extend(list::plant(&source, &[*one]).err());
+            wrong.extend(list::insert_mutants(&source, &[*one]).err());
         }
         if wrong.is_empty() {
-            wrong.extend(list::plant(&source, &of_file).err());
+            wrong.extend(list::insert_mutants(&source, &of_file).err());
         }
     }
     if wrong.is_empty() {
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
     let outcome = match args.first().map(String::as_str) {
         Some("run") => run::run(&root(), &args[1..]),
         Some("table") => run::table(&root()).map(|table| println!("{table}")),
-        // Whatever `cargo test` passes on to every target.
+        // `cargo test` passes its name filter to every test target.
         Some(filter) if !filter.starts_with('-') && !"mutants".contains(filter) => {
             println!("0 passed, 0 failed");
             Ok(())

@@ -1,4 +1,4 @@
-//! Making the copy, building it, and playing seeds with one mistake at a time.
+//! Copies and builds the mutated tree, and runs seeds with one mutant active at a time.
 
 use crate::list::{self, Mutant};
 use crate::{mutants, read};
@@ -10,33 +10,34 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-/// Seeds per mistake unless `--limit` says otherwise.
+/// Default number of seeds per mutant; `--limit` overrides it.
 const LIMIT: u64 = 200;
-/// A mistake may make the product allocate without end: the simulator's process gets so much.
+/// Virtual memory limit for the simulator's process, because a mutant may allocate without bound.
 const MEMORY_KIB_MAX: u64 = 8 << 20;
-/// Not one of `QUORATE_*`: the simulator takes those away from processes that it starts itself.
+/// The environment variable that names the active mutant. It has no `QUORATE_` prefix, because the
+/// simulator removes such variables from its child processes.
 const SWITCH: &str = "MUTANT";
-/// The one file that only the copy has, in `src`.
+/// Name of the generated file in the copy's `src` that holds the switches.
 const SWITCHES: &str = "mutant.rs";
 
-/// What came of one mistake.
+/// The result of testing one mutant.
 #[derive(Clone, Debug, PartialEq)]
-enum Found {
-    /// At this seed, after so many seconds, by this rule.
-    Seen { seed: u64, seconds: f64, rule: String },
-    /// Not in the seeds below this one.
-    Unseen { seeds: u64 },
+enum MutantResult {
+    /// The invariant `rule` detected the mutant at `seed`, after `seconds`.
+    Detected { seed: u64, seconds: f64, rule: String },
+    /// Seeds 1 to `seeds` did not detect the mutant.
+    Undetected { seeds: u64 },
 }
 
 struct Args {
     limit: u64,
-    /// The copy as it was built last, whatever the source says by now.
+    /// Reuse the last build, even if the source has changed.
     built: bool,
-    /// From the first seed, whatever was found.
+    /// Restart all mutants at the first seed, ignoring saved results.
     again: bool,
-    /// From the first seed, what was not seen: the simulator has changed.
+    /// Restart the undetected mutants at the first seed, for use after the simulator has changed.
     unseen: bool,
-    /// Only these; all if empty.
+    /// The mutants to run; all of them if empty.
     names: Vec<String>,
 }
 
@@ -74,8 +75,8 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     }
     let simulator = PathBuf::from(read(&built)?);
     let mut found = load(root)?;
-    let control = play(&simulator, None, 1, args.limit + 1)?;
-    if let Found::Seen { seed, rule, .. } = control {
+    let control = run_seeds(&simulator, None, 1, args.limit + 1)?;
+    if let MutantResult::Detected { seed, rule, .. } = control {
         return Err(format!("without any mistake seed {seed} violates [{rule}]"));
     }
     println!("no mistake: {} seeds, clean", args.limit);
@@ -85,15 +86,15 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
             continue;
         }
         let from = match found.get(name) {
-            Some(Found::Seen { .. }) if !args.again => continue,
-            Some(Found::Unseen { seeds }) if !args.again && !args.unseen => seeds + 1,
+            Some(MutantResult::Detected { .. }) if !args.again => continue,
+            Some(MutantResult::Undetected { seeds }) if !args.again && !args.unseen => seeds + 1,
             _ => 1,
         };
         if from > args.limit {
             continue;
         }
-        let outcome = play(&simulator, Some(name), from, args.limit + 1)?;
-        println!("{:10} {name}: {} (expected: {})", mutant.room, say(&outcome), mutant.by);
+        let outcome = run_seeds(&simulator, Some(name), from, args.limit + 1)?;
+        println!("{:10} {name}: {} (expected: {})", mutant.room, describe(&outcome), mutant.by);
         found.insert(name.clone(), outcome);
         save(root, &mutants, &found)?;
     }
@@ -101,19 +102,19 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-fn say(found: &Found) -> String {
+fn describe(found: &MutantResult) -> String {
     match found {
-        Found::Seen { seed, seconds, rule } => format!("seed {seed}, {seconds:.1} s, [{rule}]"),
-        Found::Unseen { seeds } => format!("not seen in {seeds} seeds"),
+        MutantResult::Detected { seed, seconds, rule } => format!("seed {seed}, {seconds:.1} s, [{rule}]"),
+        MutantResult::Undetected { seeds } => format!("not seen in {seeds} seeds"),
     }
 }
 
-fn summary(mutants: &[Mutant], found: &BTreeMap<String, Found>) -> String {
+fn summary(mutants: &[Mutant], found: &BTreeMap<String, MutantResult>) -> String {
     let seen = |within: u64| {
         mutants
             .iter()
             .filter(
-                |m| matches!(found.get(&m.name), Some(Found::Seen { seed, .. }) if *seed <= within),
+                |m| matches!(found.get(&m.name), Some(MutantResult::Detected { seed, .. }) if *seed <= within),
             )
             .count()
     };
@@ -124,8 +125,8 @@ fn summary(mutants: &[Mutant], found: &BTreeMap<String, Found>) -> String {
     )
 }
 
-/// Plays seeds `from..to` until one violates a rule.
-fn play(simulator: &Path, name: Option<&str>, from: u64, to: u64) -> Result<Found, String> {
+/// Runs seeds `from..to` with the mutant `name` active, until an invariant is violated.
+fn run_seeds(simulator: &Path, name: Option<&str>, from: u64, to: u64) -> Result<MutantResult, String> {
     let began = Instant::now();
     let mut child = Command::new("bash")
         .args(["-c", &format!("ulimit -v {MEMORY_KIB_MAX}; exec \"$0\"")])
@@ -140,33 +141,33 @@ fn play(simulator: &Path, name: Option<&str>, from: u64, to: u64) -> Result<Foun
         .spawn()
         .map_err(|error| format!("{}: {error}", simulator.display()))?;
     let outcome = watch(&mut child, began, from, to);
-    // A process that has ended already is as good as stopped.
+    // Killing fails harmlessly if the process has already exited.
     let _ = child.kill();
     let status = child.wait().map_err(|error| error.to_string())?;
     match outcome {
-        Found::Unseen { seeds } if !status.success() && status.code() != Some(1) => {
-            // It died with the seed it was playing: out of memory or stack, or aborted.
+        MutantResult::Undetected { seeds } if !status.success() && status.code() != Some(1) => {
+            // The process died during a seed: it ran out of memory or stack, or aborted.
             let seconds = began.elapsed().as_secs_f64();
-            Ok(Found::Seen { seed: seeds + 1, seconds, rule: "died".into() })
+            Ok(MutantResult::Detected { seed: seeds + 1, seconds, rule: "died".into() })
         }
         outcome => Ok(outcome),
     }
 }
 
-/// Reads what the simulator says until a rule is violated or it has nothing more to say.
-fn watch(child: &mut Child, began: Instant, from: u64, to: u64) -> Found {
+/// Reads the simulator's output until it reports a violation or ends.
+fn watch(child: &mut Child, began: Instant, from: u64, to: u64) -> MutantResult {
     let out = child.stdout.take().expect("the output was asked for");
     let mut played = 0;
     for line in BufReader::new(out).lines().map_while(Result::ok) {
         if let Some((seed, rule)) = violation(&line) {
-            return Found::Seen { seed, seconds: began.elapsed().as_secs_f64(), rule };
+            return MutantResult::Detected { seed, seconds: began.elapsed().as_secs_f64(), rule };
         }
         played += u64::from(line.starts_with("seed ") && line.contains(" trace "));
     }
-    Found::Unseen { seeds: (from - 1 + played).min(to - 1) }
+    MutantResult::Undetected { seeds: (from - 1 + played).min(to - 1) }
 }
 
-/// `seed 7 violates [rule]: ...`
+/// Parses a line of the form `seed 7 violates [rule]: ...`.
 fn violation(line: &str) -> Option<(u64, String)> {
     let rest = line.strip_prefix("seed ")?;
     let (seed, rest) = rest.split_once(" violates [")?;
@@ -174,17 +175,18 @@ fn violation(line: &str) -> Option<(u64, String)> {
     Some((seed.parse().ok()?, rule.to_string()))
 }
 
-/// The copy with all mistakes in it, built. Returns the simulator's program.
+/// Builds a copy of the tree with all mutants inserted, and returns the path of the simulator's
+/// executable.
 fn build(root: &Path, mutants: &[Mutant]) -> Result<PathBuf, String> {
     let work = root.join("target/mutants");
     let tree = work.join("tree");
-    let mut planted = BTreeMap::new();
+    let mut mutated = BTreeMap::new();
     for (file, of_file) in list::by_file(mutants) {
-        planted.insert(root.join(file), list::plant(&read(&root.join(file))?, &of_file)?);
+        mutated.insert(root.join(file), list::insert_mutants(&read(&root.join(file))?, &of_file)?);
     }
     let library = root.join("src/lib.rs");
-    planted.insert(library.clone(), format!("{}pub mod mutant;\n", read(&library)?));
-    copy(root, &tree, &planted).map_err(|error| format!("copying the tree: {error}"))?;
+    mutated.insert(library.clone(), format!("{}pub mod mutant;\n", read(&library)?));
+    copy(root, &tree, &mutated).map_err(|error| format!("copying the tree: {error}"))?;
     write(&tree.join("src").join(SWITCHES), list::switch_module(mutants).as_bytes())
         .map_err(|error| format!("the switches: {error}"))?;
     println!("building {} with {} mistakes", tree.display(), mutants.len());
@@ -192,7 +194,7 @@ fn build(root: &Path, mutants: &[Mutant]) -> Result<PathBuf, String> {
         .args(["test", "--release", "--features", "sim", "--test", "sim", "--no-run"])
         .args(["--message-format", "json-render-diagnostics", "--target-dir"])
         .arg(work.join("target"))
-        // What the default run checks is checked here.
+        // Keep the assertions that the default run has.
         .env("CARGO_PROFILE_RELEASE_DEBUG_ASSERTIONS", "true")
         // Link-time optimization takes longer than it saves here.
         .env("CARGO_PROFILE_RELEASE_LTO", "off")
@@ -207,15 +209,16 @@ fn build(root: &Path, mutants: &[Mutant]) -> Result<PathBuf, String> {
     program(&String::from_utf8_lossy(&out.stdout)).ok_or("cargo names no program".into())
 }
 
-/// The last `"executable":"..."` in cargo's messages.
+/// Returns the last `"executable":"..."` path in cargo's JSON messages.
 fn program(messages: &str) -> Option<PathBuf> {
     let (_, rest) = messages.rsplit_once("\"executable\":\"")?;
     rest.split('"').next().map(PathBuf::from)
 }
 
-/// Copies what a build needs; `instead` has other contents for some files. What is the same
-/// already is left alone, so that the next build is short; what is gone, goes.
-fn copy(from: &Path, to: &Path, instead: &BTreeMap<PathBuf, String>) -> std::io::Result<()> {
+/// Mirrors the directory `from` to `to`, using the contents in `overrides` for some files.
+/// Unchanged files are not rewritten, so that the next build is fast. Files that no longer exist in
+/// `from` are removed.
+fn copy(from: &Path, to: &Path, overrides: &BTreeMap<PathBuf, String>) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for old in fs::read_dir(to)? {
         let old = old?;
@@ -230,14 +233,15 @@ fn copy(from: &Path, to: &Path, instead: &BTreeMap<PathBuf, String>) -> std::io:
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
-        // The copy lies below `.cargo/config.toml` as it is. Links are for packages, and lead nowhere here.
+        // The copy is inside the repository, so `.cargo/config.toml` already applies to it.
+        // Symlinks are only for packaging, and would dangle here.
         if name == "target" || path.is_symlink() || name.to_string_lossy().starts_with('.') {
             continue;
         }
         if entry.file_type()?.is_dir() {
-            copy(&path, &to.join(&name), instead)?;
+            copy(&path, &to.join(&name), overrides)?;
         } else {
-            match instead.get(&path) {
+            match overrides.get(&path) {
                 Some(text) => write(&to.join(&name), text.as_bytes())?,
                 None => write(&to.join(&name), &fs::read(&path)?)?,
             }
@@ -250,9 +254,9 @@ fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     if fs::read(path).is_ok_and(|old| old == bytes) { Ok(()) } else { fs::write(path, bytes) }
 }
 
-// ------------------------------------------------------------------------------ what was found
+// ------------------------------------------------------------------------------ saved results
 
-fn load(root: &Path) -> Result<BTreeMap<String, Found>, String> {
+fn load(root: &Path) -> Result<BTreeMap<String, MutantResult>, String> {
     let path = root.join("sim/mutants/found.txt");
     if !path.exists() {
         return Ok(BTreeMap::new());
@@ -263,8 +267,8 @@ fn load(root: &Path) -> Result<BTreeMap<String, Found>, String> {
         let (name, word) = (words.next()?, words.next()?);
         let number = words.next()?;
         let found = match word {
-            "unseen" => Found::Unseen { seeds: number.parse().ok()? },
-            "seen" => Found::Seen {
+            "unseen" => MutantResult::Undetected { seeds: number.parse().ok()? },
+            "seen" => MutantResult::Detected {
                 seed: number.parse().ok()?,
                 seconds: words.next()?.parse().ok()?,
                 rule: words.next()?.to_string(),
@@ -279,25 +283,25 @@ fn load(root: &Path) -> Result<BTreeMap<String, Found>, String> {
         .collect()
 }
 
-/// In the order of the list; what is not in the list any more is dropped.
-fn save(root: &Path, mutants: &[Mutant], found: &BTreeMap<String, Found>) -> Result<(), String> {
+/// Writes the results to `found.txt` in list order, dropping mutants that are no longer listed.
+fn save(root: &Path, mutants: &[Mutant], found: &BTreeMap<String, MutantResult>) -> Result<(), String> {
     let mut text = String::from("# name, then: seen SEED SECONDS RULE, or: unseen SEEDS\n");
     for mutant in mutants {
         let name = &mutant.name;
         let written = match found.get(name) {
-            Some(Found::Seen { seed, seconds, rule }) => {
+            Some(MutantResult::Detected { seed, seconds, rule }) => {
                 writeln!(text, "{name} seen {seed} {seconds:.1} {rule}")
             }
-            Some(Found::Unseen { seeds }) => writeln!(text, "{name} unseen {seeds}"),
+            Some(MutantResult::Undetected { seeds }) => writeln!(text, "{name} unseen {seeds}"),
             None => Ok(()),
         };
-        written.expect("a string takes everything");
+        written.expect("writing to a string cannot fail");
     }
     write(&root.join("sim/mutants/found.txt"), text.as_bytes())
         .map_err(|error| format!("found.txt: {error}"))
 }
 
-/// What was seen and what was not, in Markdown.
+/// Returns a Markdown table of the detected and undetected mutants.
 pub fn table(root: &Path) -> Result<String, String> {
     let (mutants, found) = (mutants(root)?, load(root)?);
     let mut text = String::from(
@@ -306,13 +310,13 @@ pub fn table(root: &Path) -> Result<String, String> {
     );
     for Mutant { name, room, why, by, lacks, .. } in &mutants {
         let (seeds, seconds, rule) = match found.get(name) {
-            Some(Found::Seen { seed, seconds, rule }) => {
+            Some(MutantResult::Detected { seed, seconds, rule }) => {
                 (seed.to_string(), format!("{seconds:.1}"), format!("`{rule}`"))
             }
-            Some(Found::Unseen { seeds }) if lacks.is_empty() => {
+            Some(MutantResult::Undetected { seeds }) if lacks.is_empty() => {
                 (format!("over {seeds}"), String::new(), "not yet".into())
             }
-            Some(Found::Unseen { seeds }) => {
+            Some(MutantResult::Undetected { seeds }) => {
                 (format!("over {seeds}"), String::new(), format!("not yet: {lacks}"))
             }
             None => ("not run".into(), String::new(), String::new()),
@@ -323,8 +327,8 @@ pub fn table(root: &Path) -> Result<String, String> {
             "| {room} | {name} | {why} | {seeds} | {seconds} | {rule} | {} |",
             by.join(" ")
         )
-        .expect("a string takes everything");
+        .expect("writing to a string cannot fail");
     }
-    writeln!(text, "\n{}.", summary(&mutants, &found)).expect("a string takes everything");
+    writeln!(text, "\n{}.", summary(&mutants, &found)).expect("writing to a string cannot fail");
     Ok(text)
 }
