@@ -1,11 +1,11 @@
-//! The nemesis of whole servers: what it does, when, and when it may not.
+//! The nemesis of the `servers` tier, which chooses and injects faults.
 //!
-//! Acts that put a promise of identity to the test (a wiped disk, a foreign cluster at an address,
-//! another cluster's data directory) take the member's place for a while; then the right one comes
-//! back, and must be taken back.
+//! Faults that test member identity (a wiped disk, another cluster at a member's address, another
+//! cluster's data directory) replace a member with an impostor for a while. The real member then
+//! returns, and the cluster must accept it again.
 
-use super::plan::{FAULTS, STANDING};
-use super::rpc::Line;
+use super::plan::{FAULTS, PERMANENT};
+use super::rpc::Channel;
 use super::stranger;
 use super::world::{Role, World, member_ids};
 use crate::faults::Fault;
@@ -18,22 +18,22 @@ use quorate::io::MemDisk;
 use quorate::io::mem_disk::{Fault as DiskFault, FaultKind, FaultOp};
 use std::sync::{Arc, Mutex};
 
-/// How long a member that has to stop by itself may take.
+/// Time allowed for a process that is expected to exit by itself.
 const STOP_US: u64 = 20 * SECOND;
-/// Between two looks at whether something has happened.
-const LOOK_US: u64 = 20 * MS;
+/// Interval at which a condition is polled.
+const POLL_US: u64 = 20 * MS;
 
-/// Plays the chaos to its end.
+/// Injects faults until the plan's fault phase ends.
 pub async fn run(world: Arc<World>) {
     let plan = world.plan.clone();
     let mut rng = plan.stream("nemesis-servers");
     let choices: Vec<Fault> = FAULTS
         .iter()
         .copied()
-        .filter(|fault| plan.on(*fault) && !STANDING.contains(fault))
+        .filter(|fault| plan.on(*fault) && !PERMANENT.contains(fault))
         .collect();
-    let end = world.story.now_us() + plan.chaos_us;
-    while world.story.now_us() < end && !world.story.is_broken() {
+    let end = world.recorder.now_us() + plan.chaos_us;
+    while world.recorder.now_us() < end && !world.recorder.is_broken() {
         world.sleep_us(rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)).await;
         let heal = rng.chance(1, 4);
         let draw = Draw {
@@ -44,21 +44,21 @@ pub async fn run(world: Arc<World>) {
             for_us: rng.between(plan.tick_us, plan.election_us() * 4),
         };
         if heal {
-            world.story.note(|| "the links heal".to_owned());
+            world.recorder.note(|| "the links heal".to_owned());
             for from in world.hosts() {
                 for to in world.hosts() {
-                    world.fabric.mend(from, to);
+                    world.fabric.heal_link(from, to);
                     world.fabric.set_slow(from, to, false);
                 }
             }
         } else if !choices.is_empty() {
             let fault = choices[(draw.what % choices.len() as u64) as usize];
-            act(&world, fault, draw);
+            inject_fault(&world, fault, draw);
         }
     }
-    // What has a machine in hand brings it back by itself.
-    while world.hosts().any(|host| world.with(host, |m| m.busy)) && !world.story.is_broken() {
-        world.sleep_us(LOOK_US).await;
+    // Wait for the faults in progress, each of which restores its machine.
+    while world.hosts().any(|host| world.with(host, |m| m.busy)) && !world.recorder.is_broken() {
+        world.sleep_us(POLL_US).await;
     }
 }
 
@@ -66,17 +66,17 @@ pub async fn run(world: Arc<World>) {
 struct Draw {
     what: u64,
     host: usize,
-    /// Distance to another machine.
+    /// Offset from `host` to a second machine.
     other: usize,
     number: u64,
     for_us: u64,
 }
 
-fn act(world: &Arc<World>, fault: Fault, draw: Draw) {
+fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
     let members = world.plan.members;
     let (host, other) = (draw.host, (draw.host + draw.other) % members);
-    world.story.event(0xf0, fault as u64, &draw.number.to_le_bytes());
-    world.story.note(|| format!("act {} on {host} ({other})", fault.name()));
+    world.recorder.event(0xf0, fault as u64, &draw.number.to_le_bytes());
+    world.recorder.note(|| format!("act {} on {host} ({other})", fault.name()));
     match fault {
         Fault::Partition => {
             let side = 1 + draw.number % ((1 << members) - 2);
@@ -88,28 +88,28 @@ fn act(world: &Arc<World>, fault: Fault, draw: Draw) {
             }
         }
         Fault::OneWay => {
-            world.story.fired(fault);
+            world.recorder.fired(fault);
             world.fabric.cut(host, other, fault);
         }
         Fault::SlowLink => {
-            world.story.fired(fault);
+            world.recorder.fired(fault);
             world.fabric.set_slow(host, other, true);
         }
         Fault::Reset | Fault::HalfOpen => {
             let done = if fault == Fault::Reset {
                 world.fabric.reset(draw.number)
             } else {
-                world.fabric.lose(draw.number)
+                world.fabric.black_hole(draw.number)
             };
             if done {
-                world.story.fired(fault);
+                world.recorder.fired(fault);
                 if fault == Fault::Reset {
-                    world.story.mattered(fault);
+                    world.recorder.mattered(fault);
                 }
             }
         }
         Fault::DeafPeer => {
-            world.story.fired(fault);
+            world.recorder.fired(fault);
             world.fabric.set_deaf(host, true);
             let world = world.clone();
             madsim::task::spawn(async move {
@@ -119,24 +119,24 @@ fn act(world: &Arc<World>, fault: Fault, draw: Draw) {
         }
         Fault::Garbled => {
             if world.fabric.garble(draw.number) {
-                world.story.fired(fault);
+                world.recorder.fired(fault);
             }
         }
         Fault::Stranger => {
             let world = world.clone();
             madsim::task::spawn(async move {
-                // Links may be cut and processes stand still: nothing is demanded meanwhile.
+                // Links may be cut and processes paused, so the result is not checked here.
                 stranger::call(&world, other, host, draw.number % stranger::KINDS, draw.number)
                     .await;
             });
         }
         Fault::Transfer => transfer(world, host),
-        _ => in_hand(world, fault, draw),
+        _ => inject_on_machine(world, fault, draw),
     }
 }
 
 fn separate(world: &World, fault: Fault, side: impl Fn(usize) -> bool) {
-    world.story.fired(fault);
+    world.recorder.fired(fault);
     for from in world.hosts() {
         for to in world.hosts() {
             if side(from) != side(to) {
@@ -148,31 +148,31 @@ fn separate(world: &World, fault: Fault, side: impl Fn(usize) -> bool) {
 
 fn transfer(world: &Arc<World>, to: usize) {
     let (Some(leader), Some(ids)) = (world.leader(), member_ids(world)) else { return };
-    world.story.fired(Fault::Transfer);
+    world.recorder.fired(Fault::Transfer);
     let world = world.clone();
     madsim::task::spawn(async move {
         let delays = world.plan.stream("transfer-line");
-        let line = Line::new(world.clone(), leader, Arc::new(Mutex::new(delays)));
+        let channel = Channel::new(world.clone(), leader, Arc::new(Mutex::new(delays)));
         let request = pb::MoveLeaderRequest { target_id: ids[to].0 };
-        let told = MaintenanceClient::new(line).move_leader(request).await;
-        world.story.note(|| format!("{leader} is asked to let {to} lead: {told:?}"));
-        if told.is_ok() && leader != to {
-            world.story.mattered(Fault::Transfer);
+        let response = MaintenanceClient::new(channel).move_leader(request).await;
+        world.recorder.note(|| format!("{leader} is asked to let {to} lead: {response:?}"));
+        if response.is_ok() && leader != to {
+            world.recorder.mattered(Fault::Transfer);
         }
     });
 }
 
-/// Acts that take a machine in hand until it runs the right member again.
-fn in_hand(world: &Arc<World>, fault: Fault, draw: Draw) {
+/// Injects a fault that keeps a machine `busy` until it runs the real member again.
+fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     let host = draw.host;
     if world.node(host).is_none() || world.with(host, |machine| machine.busy) {
         return;
     }
     let impostor = matches!(fault, Fault::Wipe | Fault::ForeignPeer | Fault::OtherClusterDir);
-    if impostor && !is_bound_everywhere(world, host) {
+    if impostor && !is_known_to_all_peers(world, host) {
         return;
     }
-    world.story.fired(fault);
+    world.recorder.fired(fault);
     world.with(host, |machine| machine.busy = true);
     let world = world.clone();
     madsim::task::spawn(async move {
@@ -185,19 +185,19 @@ fn in_hand(world: &Arc<World>, fault: Fault, draw: Draw) {
             Fault::DiskError => disk_error(&world, draw).await,
             Fault::Wipe => wipe(&world, draw).await,
             Fault::ForeignPeer => {
-                meet_foreign(&world, host, draw.for_us + SECOND).await;
+                run_foreign_member(&world, host, draw.for_us + SECOND).await;
                 down_then_up(&world, host, draw.for_us / 4).await;
             }
             Fault::OtherClusterDir => foreign_data(&world, draw).await,
-            other => unreachable!("{other:?} takes no machine in hand"),
+            other => unreachable!("{other:?} is not a fault of one machine"),
         }
         world.with(host, |machine| machine.busy = false);
     });
 }
 
-/// Whether every other member runs and knows the data directory of this one. Otherwise nobody
-/// could tell an impostor (sim/findings.md, "Known gaps").
-fn is_bound_everywhere(world: &World, host: usize) -> bool {
+/// Returns whether every other member is running and knows this member's incarnation. Otherwise an
+/// impostor could not be detected (sim/findings.md, "Known gaps").
+fn is_known_to_all_peers(world: &World, host: usize) -> bool {
     let name = format!("m{host}");
     world.hosts().filter(|other| *other != host).all(|other| {
         world.node(other).is_some_and(|node| {
@@ -208,14 +208,14 @@ fn is_bound_everywhere(world: &World, host: usize) -> bool {
 
 async fn down_then_up(world: &Arc<World>, host: usize, for_us: u64) {
     world.sleep_us(for_us).await;
-    if !world.story.is_broken() {
+    if !world.recorder.is_broken() {
         world.start(host, Role::Member);
     }
 }
 
 async fn crash(world: &Arc<World>, draw: Draw) {
     world.kill(draw.host, draw.number.is_multiple_of(2));
-    world.story.mattered(Fault::Crash);
+    world.recorder.mattered(Fault::Crash);
     down_then_up(world, draw.host, draw.for_us).await;
 }
 
@@ -223,9 +223,9 @@ async fn crash_in_write(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     let disk = world.with(host, |machine| machine.disk.clone());
     disk.set_crash_after(1 + draw.number % 60);
-    let until = world.story.now_us() + 4 * SECOND;
-    while world.with(host, |m| m.process.is_some()) && world.story.now_us() < until {
-        world.sleep_us(LOOK_US).await;
+    let until = world.recorder.now_us() + 4 * SECOND;
+    while world.with(host, |m| m.process.is_some()) && world.recorder.now_us() < until {
+        world.sleep_us(POLL_US).await;
     }
     disk.clear_crash_after();
     if world.with(host, |m| m.process.is_none()) {
@@ -234,15 +234,15 @@ async fn crash_in_write(world: &Arc<World>, draw: Draw) {
 }
 
 async fn pause(world: &Arc<World>, draw: Draw) {
-    let life = world.with(draw.host, |m| m.process.as_ref().map(|p| p.life.clone()));
-    let Some(life) = life else { return };
-    life.pause();
+    let sim_process = world.with(draw.host, |m| m.process.as_ref().map(|p| p.sim_process.clone()));
+    let Some(sim_process) = sim_process else { return };
+    sim_process.pause();
     world.sleep_us(draw.for_us).await;
-    life.resume();
-    world.story.mattered(Fault::Pause);
+    sim_process.resume();
+    world.recorder.mattered(Fault::Pause);
 }
 
-/// SIGTERM: the member ends in order, within the time it is given.
+/// Stops the member gracefully, as SIGTERM does, checks that it exits in time, and restarts it.
 async fn stop(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     let running = world.with(host, |machine| {
@@ -251,37 +251,37 @@ async fn stop(world: &Arc<World>, draw: Draw) {
     });
     let Some(running) = running else { return };
     running.stop();
-    if !is_gone(world, host).await {
+    if !wait_for_exit(world, host).await {
         world
             .violated(rule!("stop-hangs"), format!("machine {host} was asked to stop and did not"));
         return;
     }
-    world.story.mattered(Fault::Stop);
+    world.recorder.mattered(Fault::Stop);
     down_then_up(world, host, draw.for_us).await;
 }
 
-/// Whether the process ends by itself in time.
-async fn is_gone(world: &Arc<World>, host: usize) -> bool {
-    let until = world.story.now_us() + STOP_US;
+/// Waits for the process to exit, and returns false if it does not within `STOP_US`.
+async fn wait_for_exit(world: &Arc<World>, host: usize) -> bool {
+    let until = world.recorder.now_us() + STOP_US;
     while world.with(host, |m| m.process.is_some()) {
-        if world.story.now_us() > until || world.story.is_broken() {
+        if world.recorder.now_us() > until || world.recorder.is_broken() {
             return false;
         }
-        world.sleep_us(LOOK_US).await;
+        world.sleep_us(POLL_US).await;
     }
     true
 }
 
 async fn slow_disk(world: &Arc<World>, draw: Draw) {
-    let life = world.with(draw.host, |m| m.process.as_ref().map(|p| p.life.clone()));
-    let Some(life) = life else { return };
-    life.slow_disk.store(true, std::sync::atomic::Ordering::Relaxed);
+    let sim_process = world.with(draw.host, |m| m.process.as_ref().map(|p| p.sim_process.clone()));
+    let Some(sim_process) = sim_process else { return };
+    sim_process.slow_disk.store(true, std::sync::atomic::Ordering::Relaxed);
     world.sleep_us(draw.for_us * 2).await;
-    life.slow_disk.store(false, std::sync::atomic::Ordering::Relaxed);
-    world.story.mattered(Fault::SlowDisk);
+    sim_process.slow_disk.store(false, std::sync::atomic::Ordering::Relaxed);
+    world.recorder.mattered(Fault::SlowDisk);
 }
 
-/// One write or sync fails: the member has to stop, and to say why.
+/// Fails one write or sync. The member must exit and report the error.
 async fn disk_error(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     let disk = world.with(host, |machine| {
@@ -290,17 +290,17 @@ async fn disk_error(world: &Arc<World>, draw: Draw) {
     });
     let op = [FaultOp::Write, FaultOp::Sync][(draw.number % 2) as usize];
     disk.inject(DiskFault::nth(op, FaultKind::Io, 1 + draw.number / 2 % 10));
-    if is_gone(world, host).await {
+    if wait_for_exit(world, host).await {
         let end = world.with(host, |machine| machine.end.clone());
-        world.story.check(says_why(host, end.as_ref().map(|(_, text)| text.as_str())));
+        world.recorder.check(check_exit_reason(host, end.as_ref().map(|(_, text)| text.as_str())));
         down_then_up(world, host, draw.for_us).await;
     }
     disk.clear_faults();
     world.with(host, |machine| machine.sabotaged = None);
 }
 
-/// Who is failed by its disk names the error.
-fn says_why(host: usize, end: Option<&str>) -> Checked {
+/// Checks that a member that exited after a disk failure reported the I/O error.
+fn check_exit_reason(host: usize, end: Option<&str>) -> Checked {
     ensure!(
         end.is_some_and(|text| text.contains("Input/output error")),
         "silent-stop",
@@ -309,15 +309,15 @@ fn says_why(host: usize, end: Option<&str>) -> Checked {
     Ok(())
 }
 
-/// Negative control.
+/// Checker self-test for `silent-stop`.
 pub fn self_check() {
-    control("silent-stop", |spoilt| {
-        says_why(0, Some(if spoilt { "Asked" } else { "sync of a file: Input/output error" }))
+    control("silent-stop", |corrupt| {
+        check_exit_reason(0, Some(if corrupt { "Asked" } else { "sync of a file: Input/output error" }))
     });
 }
 
-/// Whether the process there hears a leader. An impostor has nobody of its own to lead it: somebody
-/// of the cluster has spoken to it.
+/// Returns whether the process on `host` has a leader. An impostor has no leader of its own, so
+/// having one means that a member of the real cluster has talked to it.
 fn has_leader(world: &World, host: usize) -> bool {
     let led = world.with(host, |machine| {
         let running = machine.process.as_ref()?.running.clone()?;
@@ -326,9 +326,10 @@ fn has_leader(world: &World, host: usize) -> bool {
     led == Some(true)
 }
 
-/// The disk is replaced by an empty one: the member must be refused and stop, and nobody may tell it
-/// anything meanwhile: it accepts whoever dials it, so its peers must see what it is. Then the disk
-/// comes back.
+/// Restarts the member on an empty disk for a while, and then restores the original disk.
+///
+/// The wiped member must be refused and exit, and must receive no Raft messages. It accepts any
+/// peer that dials it, so the peers have to detect the wipe.
 async fn wipe(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     world.kill(host, true);
@@ -336,36 +337,37 @@ async fn wipe(world: &Arc<World>, draw: Draw) {
     let own = world.with(host, |machine| std::mem::replace(&mut machine.disk, empty));
     world.sleep_us(draw.for_us / 4).await;
     world.start(host, Role::Wiped);
-    let mut told_apart = true;
-    // Links may be down; it is the healing that must bring the refusal.
-    let until = world.story.now_us() + 2 * draw.for_us;
-    while world.with(host, |m| m.process.is_some()) && world.story.now_us() < until {
-        // A peer that has just started again may not have come to the binding in its log yet.
-        told_apart &= is_bound_everywhere(world, host);
-        if told_apart && has_leader(world, host) {
+    let mut is_detectable = true;
+    // Links may be cut, so the refusal may come only after they heal.
+    let until = world.recorder.now_us() + 2 * draw.for_us;
+    while world.with(host, |m| m.process.is_some()) && world.recorder.now_us() < until {
+        // A peer that has just restarted may not have applied the entry with this member's
+        // incarnation yet.
+        is_detectable &= is_known_to_all_peers(world, host);
+        if is_detectable && has_leader(world, host) {
             world.violated(
                 rule!("wiped-heard"),
                 format!("machine {host} was wiped and follows a leader"),
             );
         }
-        world.sleep_us(LOOK_US).await;
+        world.sleep_us(POLL_US).await;
     }
     if world.with(host, |m| m.process.is_none()) {
-        world.story.mattered(Fault::Wipe);
+        world.recorder.mattered(Fault::Wipe);
     }
     world.kill(host, true);
     world.with(host, |machine| machine.disk = own);
     down_then_up(world, host, draw.for_us / 4).await;
 }
 
-/// A member of another cluster answers at the address and dials the others.
-/// Whether both sides have said that they refuse the other.
-pub async fn meet_foreign(world: &Arc<World>, host: usize, for_us: u64) -> bool {
-    let heard = &world.heard;
+/// Runs a member of another cluster at the address of `host`, where it accepts and dials
+/// connections. Returns whether both sides logged a cluster ID mismatch.
+pub async fn run_foreign_member(world: &Arc<World>, host: usize, for_us: u64) -> bool {
+    let log_counts = &world.log_counts;
     world.kill(host, false);
     let empty = MemDisk::new(world.plan.seed);
     let own = world.with(host, |machine| std::mem::replace(&mut machine.disk, empty));
-    let (by_it, by_us) = (heard.refused_by(host), heard.refused_but(host));
+    let (by_it, by_us) = (log_counts.refused_by(host), log_counts.refused_by_others(host));
     world.start(host, Role::Foreign);
     world.sleep_us(for_us).await;
     if has_leader(world, host) {
@@ -374,30 +376,30 @@ pub async fn meet_foreign(world: &Arc<World>, host: usize, for_us: u64) -> bool 
             format!("machine {host}: the other cluster has a leader"),
         );
     }
-    let both = heard.refused_by(host) > by_it && heard.refused_but(host) > by_us;
+    let both = log_counts.refused_by(host) > by_it && log_counts.refused_by_others(host) > by_us;
     if both {
-        world.story.mattered(Fault::ForeignPeer);
+        world.recorder.mattered(Fault::ForeignPeer);
     }
     world.kill(host, false);
     world.with(host, |machine| machine.disk = own);
     both
 }
 
-/// The member is started on another cluster's data directory: it must say so and not run, if one
-/// of those that its flags name can tell it; else it runs, and nobody hears it.
+/// Starts the member on another cluster's data directory. If it can reach a peer named in its
+/// flags, it must exit with an error. Otherwise it runs, and the peers must ignore it.
 async fn foreign_data(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     world.kill(host, false);
     let own = world.with(host, |m| std::mem::replace(&mut m.disk, MemDisk::new(draw.number)));
-    // Founds the other cluster's directory; nobody talks to it for long.
+    // Run a foreign member briefly, to bootstrap the other cluster's directory.
     world.start(host, Role::Foreign);
     world.sleep_us(100 * MS).await;
     world.kill(host, false);
-    let founded = world.with(host, |machine| !machine.disk.files().is_empty());
+    let bootstrapped = world.with(host, |machine| !machine.disk.files().is_empty());
     world.start(host, Role::Misplaced);
-    if founded && is_gone(world, host).await {
-        world.story.mattered(Fault::OtherClusterDir);
-    } else if founded && has_leader(world, host) {
+    if bootstrapped && wait_for_exit(world, host).await {
+        world.recorder.mattered(Fault::OtherClusterDir);
+    } else if bootstrapped && has_leader(world, host) {
         world.violated(
             rule!("foreign-heard"),
             format!("machine {host} has a leader on another cluster's data"),

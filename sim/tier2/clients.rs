@@ -1,12 +1,12 @@
-//! Clients: tier 1's workload, asked over gRPC, and now and then a look at what only an operator
-//! asks.
+//! Clients that send the `members` tier's workload over gRPC, with occasional administrative RPCs.
 //!
-//! A client has one call open at a time, gives up after its patience, and tries another member when
-//! a call fails. It never learns of a call that it gave up: the log says what became of it.
+//! A client has one outstanding call, gives up after a timeout, and switches to another member when
+//! a call fails. It never learns the result of a call that it gave up on; the Raft log shows
+//! whether the call took effect.
 
-use super::judge::Told;
+use super::judge::Response;
 use super::race::{First, race};
-use super::rpc::Line;
+use super::rpc::Channel;
 use super::story::lock;
 use super::world::{World, member_ids};
 use crate::faults::Fault;
@@ -28,17 +28,17 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tonic::Status;
 
-/// One call in this many is followed by an operator's.
-const LOOK_ONE_IN: u64 = 12;
-/// One answer in this many is lost on its way, where the plan says so.
+/// One in this many successful calls is followed by an administrative RPC.
+const ADMIN_ONE_IN: u64 = 12;
+/// One in this many responses is dropped, if the plan enables `LostAnswer`.
 const LOST_ANSWER_ONE_IN: u64 = 60;
 
-/// Asks until the world is quiet.
+/// Runs one client until `World::is_quiet` is true.
 pub async fn run(world: Arc<World>, id: u64) {
     let plan = world.plan.clone();
     let mut client = Client::new(&plan, id);
     let hosts: Vec<usize> = world.hosts().collect();
-    let mut whims = plan.stream(&format!("whims-{id}"));
+    let mut rng = plan.stream(&format!("whims-{id}"));
     let delays = Arc::new(Mutex::new(plan.stream(&format!("line-{id}"))));
     loop {
         client.turn(None, true);
@@ -48,149 +48,150 @@ pub async fn run(world: Arc<World>, id: u64) {
         }
         let (_, call) = client.next_call(&plan, &[GroupId::ROOT], None);
         let host = client.member;
-        let line = Line::new(world.clone(), host, delays.clone());
-        let lost = whims.chance(1, LOST_ANSWER_ONE_IN) && plan.on(Fault::LostAnswer);
-        if !ask(&world, &mut client, line.clone(), call, lost).await {
+        let channel = Channel::new(world.clone(), host, delays.clone());
+        let lost = rng.chance(1, LOST_ANSWER_ONE_IN) && plan.on(Fault::LostAnswer);
+        if !send_call(&world, &mut client, channel.clone(), call, lost).await {
             client.move_on(&hosts);
-        } else if whims.chance(1, LOOK_ONE_IN) {
-            let checked = look(&world, host, line, whims.below(6)).await;
-            world.story.check(checked);
+        } else if rng.chance(1, ADMIN_ONE_IN) {
+            let checked = admin_call(&world, host, channel, rng.below(6)).await;
+            world.recorder.check(checked);
         }
     }
 }
 
-/// A call and its answer; false if the client should try elsewhere.
-async fn ask(world: &Arc<World>, client: &mut Client, line: Line, call: Call, lost: bool) -> bool {
+/// Sends a call and checks its response. Returns false if the client should switch members.
+async fn send_call(world: &Arc<World>, client: &mut Client, channel: Channel, call: Call, lost: bool) -> bool {
     let call = match call {
         Call::Write(Command::Txn(txn)) if is_read_only(&txn) => Call::ReadTxn(txn),
         other => other,
     };
-    let story = &world.story;
+    let recorder = &world.recorder;
     let host = client.member;
-    let id = lock(&world.judge).history.begin(story.now_us(), GroupId::ROOT, call.clone());
-    story.event(0xc0, id, &[host as u8]);
-    story.note(|| format!("client {} call {id} to {host}: {call:?}", client.id));
-    let patience = world.sleep_us(world.plan.timeout_us);
-    let heard = match race(perform(line, call.clone()), patience).await {
-        First::A(heard) if !lost => heard,
+    let id = lock(&world.checker).history.begin(recorder.now_us(), GroupId::ROOT, call.clone());
+    recorder.event(0xc0, id, &[host as u8]);
+    recorder.note(|| format!("client {} call {id} to {host}: {call:?}", client.id));
+    let timeout = world.sleep_us(world.plan.timeout_us);
+    let result = match race(perform(channel, call.clone()), timeout).await {
+        First::A(result) if !lost => result,
         outcome => {
             if matches!(outcome, First::A(Ok(_))) {
-                story.fired(Fault::LostAnswer);
-                story.mattered(Fault::LostAnswer);
+                recorder.fired(Fault::LostAnswer);
+                recorder.mattered(Fault::LostAnswer);
             }
-            story.note(|| format!("client {} gives up call {id}", client.id));
-            lock(&world.judge).history.abandon(id);
+            recorder.note(|| format!("client {} gives up call {id}", client.id));
+            lock(&world.checker).history.abandon(id);
             return false;
         }
     };
-    let now_us = story.now_us();
-    story.note(|| format!("client {} call {id}: {heard:?}", client.id));
-    match heard {
-        Ok(told) => {
-            story.event(0xc1, id, format!("{told:?}").as_bytes());
-            let revision = told.header().map_or(0, |header| header.revision);
+    let now_us = recorder.now_us();
+    recorder.note(|| format!("client {} call {id}: {result:?}", client.id));
+    match result {
+        Ok(response) => {
+            recorder.event(0xc1, id, format!("{response:?}").as_bytes());
+            let revision = response.header().map_or(0, |header| header.revision);
             world.note_served(host, DEFAULT_KEYSPACE, |it| it.revision = it.revision.max(revision));
-            let answer = lock(&world.judge).heard(now_us, id, &call, &told);
+            let answer = lock(&world.checker).check_response(now_us, id, &call, &response);
             match answer {
                 Ok(answer) => client.heard(GroupId::ROOT, &answer),
-                Err(violation) => story.check(Err(violation)),
+                Err(violation) => recorder.check(Err(violation)),
             }
             true
         }
         Err(status) => {
-            story.event(0xc2, id, status.message().as_bytes());
-            let checked = lock(&world.judge).refused(now_us, id, &status);
-            story.check(checked);
+            recorder.event(0xc2, id, status.message().as_bytes());
+            let checked = lock(&world.checker).check_error(now_us, id, &status);
+            recorder.check(checked);
             false
         }
     }
 }
 
-/// The call as its RPC.
-pub async fn perform(line: Line, call: Call) -> Result<Told, Status> {
-    let (kv, lease) = (|| KvClient::new(line.clone()), || LeaseClient::new(line.clone()));
+/// Sends `call` as the corresponding RPC.
+pub async fn perform(channel: Channel, call: Call) -> Result<Response, Status> {
+    let (kv, lease) = (|| KvClient::new(channel.clone()), || LeaseClient::new(channel.clone()));
     Ok(match call {
-        Call::Range(r) => Told::Range(kv().range(convert::range_to_proto(r)).await?.into_inner()),
+        Call::Range(r) => Response::Range(kv().range(convert::range_to_proto(r)).await?.into_inner()),
         Call::ReadTxn(r) | Call::Write(Command::Txn(r)) => {
-            Told::Txn(kv().txn(convert::txn_to_proto(r)).await?.into_inner())
+            Response::Txn(kv().txn(convert::txn_to_proto(r)).await?.into_inner())
         }
         Call::Write(Command::Put(r)) => {
-            Told::Put(kv().put(convert::put_to_proto(r)).await?.into_inner())
+            Response::Put(kv().put(convert::put_to_proto(r)).await?.into_inner())
         }
         Call::Write(Command::DeleteRange(r)) => {
-            Told::Delete(kv().delete_range(convert::delete_to_proto(r)).await?.into_inner())
+            Response::Delete(kv().delete_range(convert::delete_to_proto(r)).await?.into_inner())
         }
         Call::Write(Command::Compact(r)) => {
             let request = pb::CompactionRequest { revision: r.revision, physical: r.physical };
-            Told::Compact(kv().compact(request).await?.into_inner())
+            Response::Compact(kv().compact(request).await?.into_inner())
         }
         Call::Write(Command::LeaseGrant { id, ttl_seconds }) => {
             let request = pb::LeaseGrantRequest { id: id.0, ttl: ttl_seconds };
-            Told::Grant(lease().lease_grant(request).await?.into_inner())
+            Response::Grant(lease().lease_grant(request).await?.into_inner())
         }
         Call::Write(Command::LeaseRevoke { ids, .. }) => {
             let request = pb::LeaseRevokeRequest { id: ids[0].0 };
-            Told::Revoke(lease().lease_revoke(request).await?.into_inner())
+            Response::Revoke(lease().lease_revoke(request).await?.into_inner())
         }
         Call::KeepAlive(id) => {
             let request = pb::LeaseKeepAliveRequest { id: id.0 };
             let requests = tokio_stream::once(request);
             let mut answers = lease().lease_keep_alive(requests).await?.into_inner();
             let answer = answers.message().await?;
-            Told::KeepAlive(answer.ok_or_else(|| Status::unknown("the stream ended"))?)
+            Response::KeepAlive(answer.ok_or_else(|| Status::unknown("the stream ended"))?)
         }
         other => unreachable!("this tier's plan has no {other:?}"),
     })
 }
 
-/// One of the calls that are judged by themselves. Errors are nobody's fault here.
-async fn look(world: &Arc<World>, host: usize, line: Line, which: u64) -> Checked {
-    let patience = world.sleep_us(world.plan.timeout_us);
-    match race(look_at(world, host, line, which), patience).await {
+/// Sends an administrative RPC, and checks its response separately from the history. Errors and
+/// timeouts are allowed.
+async fn admin_call(world: &Arc<World>, host: usize, channel: Channel, which: u64) -> Checked {
+    let timeout = world.sleep_us(world.plan.timeout_us);
+    match race(check_admin_call(world, host, channel, which), timeout).await {
         First::A(checked) => checked,
         First::B(()) => Ok(()),
     }
 }
 
-async fn look_at(world: &Arc<World>, host: usize, line: Line, which: u64) -> Checked {
-    let mut maintenance = MaintenanceClient::new(line.clone());
-    let mut lease = LeaseClient::new(line.clone());
-    let before = lock(&world.judge).revision();
+async fn check_admin_call(world: &Arc<World>, host: usize, channel: Channel, which: u64) -> Checked {
+    let mut maintenance = MaintenanceClient::new(channel.clone());
+    let mut lease = LeaseClient::new(channel.clone());
+    let before = lock(&world.checker).revision();
     match which {
         0 => {
-            let Ok(told) = maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await else {
+            let Ok(response) = maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await else {
                 return Ok(());
             };
-            let told = told.into_inner();
-            world.story.note(|| format!("{host} hashes {told:?}"));
-            lock(&world.judge).hash_kv(host, &told)
+            let response = response.into_inner();
+            world.recorder.note(|| format!("{host} hashes {response:?}"));
+            lock(&world.checker).hash_kv(host, &response)
         }
         1 => {
-            let Ok(told) = maintenance.status(pb::StatusRequest {}).await else { return Ok(()) };
-            let told = told.into_inner();
+            let Ok(response) = maintenance.status(pb::StatusRequest {}).await else { return Ok(()) };
+            let response = response.into_inner();
             let known = member_ids(world).unwrap_or_default();
             ensure!(
-                told.leader == 0 || known.iter().any(|id| id.0 == told.leader),
+                response.leader == 0 || known.iter().any(|id| id.0 == response.leader),
                 "strange-address",
                 "{host} says that {} leads, which is no member",
-                told.leader
+                response.leader
             );
             ensure!(
-                told.raft_applied_index <= lock(&world.judge).committed().0,
+                response.raft_applied_index <= lock(&world.checker).committed().0,
                 "read-uncommitted",
                 "{host} has applied {}, {} is committed",
-                told.raft_applied_index,
-                lock(&world.judge).committed()
+                response.raft_applied_index,
+                lock(&world.checker).committed()
             );
             Ok(())
         }
         2 => {
             let request = pb::MemberListRequest { linearizable: true };
-            let Ok(told) = ClusterClient::new(line).member_list(request).await else {
+            let Ok(response) = ClusterClient::new(channel).member_list(request).await else {
                 return Ok(());
             };
-            // As in etcd, a member has no name before it has published itself.
-            let mut members = told.into_inner().members;
+            // As in etcd, a member has no name until it has published its attributes.
+            let mut members = response.into_inner().members;
             let count = members.len();
             members.retain(|member| !member.name.is_empty());
             let named: BTreeSet<&str> = members.iter().map(|m| m.name.as_str()).collect();
@@ -205,11 +206,11 @@ async fn look_at(world: &Arc<World>, host: usize, line: Line, which: u64) -> Che
             Ok(())
         }
         3 => {
-            let Ok(told) = lease.lease_leases(pb::LeaseLeasesRequest {}).await else {
+            let Ok(response) = lease.lease_leases(pb::LeaseLeasesRequest {}).await else {
                 return Ok(());
             };
-            let told = told.into_inner();
-            for status in told.leases {
+            let response = response.into_inner();
+            for status in response.leases {
                 let Ok(left) = lease
                     .lease_time_to_live(pb::LeaseTimeToLiveRequest { id: status.id, keys: true })
                     .await
@@ -217,7 +218,8 @@ async fn look_at(world: &Arc<World>, host: usize, line: Line, which: u64) -> Che
                     continue;
                 };
                 let left = left.into_inner();
-                // A new leader adds an election timeout, in which the old one may have renewed it.
+                // A new leader extends each lease by an election timeout, during which the old
+                // leader may have renewed it.
                 let grace = world.plan.election_us().div_ceil(SECOND) as i64;
                 ensure!(
                     left.id == status.id && left.ttl <= left.granted_ttl + grace,
@@ -229,10 +231,10 @@ async fn look_at(world: &Arc<World>, host: usize, line: Line, which: u64) -> Che
             Ok(())
         }
         4 => {
-            // A member's own state is no older than what it has just answered from.
-            let Ok(told) = maintenance.hash(pb::HashRequest {}).await else { return Ok(()) };
-            let revision = told.into_inner().header.map_or(0, |header| header.revision);
-            let now = lock(&world.judge).revision();
+            // The hash's revision must not be ahead of the committed revision.
+            let Ok(response) = maintenance.hash(pb::HashRequest {}).await else { return Ok(()) };
+            let revision = response.into_inner().header.map_or(0, |header| header.revision);
+            let now = lock(&world.checker).revision();
             ensure!(
                 revision <= now,
                 "read-uncommitted",
@@ -242,11 +244,12 @@ async fn look_at(world: &Arc<World>, host: usize, line: Line, which: u64) -> Che
         }
         _ => {
             let count = RangeRequest { count_only: true, ..everything() };
-            let told = perform(line, Call::Range(count)).await;
-            if let Ok(Told::Range(told)) = told {
-                let revision = told.header.map_or(0, |header| header.revision);
-                // `before` was applied somewhere, but perhaps never told to anybody.
-                let now = lock(&world.judge).revision();
+            let response = perform(channel, Call::Range(count)).await;
+            if let Ok(Response::Range(response)) = response {
+                let revision = response.header.map_or(0, |header| header.revision);
+                // `before` is not a lower bound: it was applied somewhere, but may never have been
+                // acknowledged.
+                let now = lock(&world.checker).revision();
                 ensure!(
                     revision <= now,
                     "read-uncommitted",

@@ -1,13 +1,13 @@
-//! Time for simulated members: timers that can be taken back, over madsim's virtual clock.
+//! Clocks and cancellable timers for simulated members, on top of madsim's virtual clock.
 //!
-//! Why not madsim's own sleep? Each poll of one leaves a timer behind that is never removed and
-//! wakes its task once more; a loop that waits for "a message or the next tick" would drown in
-//! them. Here a sleep that is dropped is gone, and sleeps due at the same time wake in the order in
-//! which they were made. One task drives the wheel. madsim sleeps for a millisecond at least, so
-//! what is shorter takes that long.
+//! madsim's own sleep registers a new timer on each poll and never removes it, so a loop that waits
+//! for "a message or the next tick" would be flooded with spurious wake-ups. Here a dropped sleep
+//! removes its timer, and sleeps with the same deadline wake in the order of their registration.
+//! One task drives the wheel. madsim sleeps for at least a millisecond, so shorter sleeps take that
+//! long.
 
 use super::race::race;
-use super::story::{Story, lock};
+use super::story::{Recorder, lock};
 use crate::faults::Fault;
 use crate::plan::Plan;
 use crate::seed;
@@ -22,8 +22,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 const NANOS: u64 = 1_000_000_000;
-/// A wall clock that jumps stands elsewhere after each of these.
-const WALL_STRETCH: u64 = NANOS / 2;
+/// Interval in nanoseconds between the jumps of a jumping wall clock.
+const WALL_JUMP_INTERVAL: u64 = NANOS / 2;
 const WALL_MS_MAX: u64 = 5 * 3_600 * 1_000;
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ struct Timers {
     due: BTreeMap<(u64, u64), Waker>,
 }
 
-/// All sleeps of one world.
+/// The timer wheel, which holds all sleeps of one run.
 pub struct Wheel {
     time: TimeHandle,
     timers: Mutex<Timers>,
@@ -40,7 +40,7 @@ pub struct Wheel {
 }
 
 impl Wheel {
-    /// Inside a madsim runtime only.
+    /// Creates the wheel and spawns its task. Must be called inside a madsim runtime.
     pub fn new() -> Arc<Wheel> {
         let wheel = Arc::new(Wheel {
             time: TimeHandle::current(),
@@ -55,9 +55,9 @@ impl Wheel {
         lock(&self.timers)
     }
 
-    /// Nanoseconds since the world began.
+    /// Returns the virtual nanoseconds since the run began.
     pub fn now(&self) -> u64 {
-        u64::try_from(self.time.elapsed().as_nanos()).expect("a seed plays for less than centuries")
+        u64::try_from(self.time.elapsed().as_nanos()).expect("virtual time fits in u64 nanoseconds")
     }
 
     pub fn now_us(&self) -> u64 {
@@ -98,7 +98,7 @@ impl Wheel {
     }
 }
 
-/// See `Wheel::sleep_until`.
+/// A future that completes at a virtual time. Dropping it cancels its timer.
 pub struct Sleep {
     wheel: Arc<Wheel>,
     at: u64,
@@ -141,20 +141,20 @@ impl Drop for Sleep {
     }
 }
 
-/// The clock of one process: it begins with it, anywhere, and goes faster or slower than true time.
+/// The clock of one process. It may start at an arbitrary value and drift from true time.
 pub struct SimClock {
     wheel: Arc<Wheel>,
-    born: u64,
-    /// Nanoseconds that it shows at first.
+    started_at: u64,
+    /// The clock's reading at process start, in nanoseconds.
     offset: u64,
     drift_ppm: i64,
-    /// Where the wall clock stands in each stretch of time is drawn from this.
+    /// Seed for the wall clock's offset in each interval, if the wall clock jumps.
     jumps: Option<u64>,
 }
 
 impl SimClock {
-    /// Of the `number`th process.
-    pub fn new(wheel: Arc<Wheel>, story: &Story, plan: &Plan, number: u64) -> SimClock {
+    /// Creates the clock of the process with the given `number`.
+    pub fn new(wheel: Arc<Wheel>, recorder: &Recorder, plan: &Plan, number: u64) -> SimClock {
         let mut rng = plan.stream(&format!("clock-{number}"));
         let offset = rng.below(10 * 24 * 3_600 * NANOS);
         let bound = plan.drift_ppm();
@@ -162,23 +162,23 @@ impl SimClock {
         let key = rng.next_u64();
         let on = |fault| {
             if plan.on(fault) {
-                story.fired(fault);
-                story.mattered(fault);
+                recorder.fired(fault);
+                recorder.mattered(fault);
             }
             plan.on(fault)
         };
-        let born = wheel.now();
+        let started_at = wheel.now();
         SimClock {
             wheel,
-            born,
+            started_at,
             offset: if on(Fault::ClockOffset) { offset } else { 0 },
             drift_ppm: if on(Fault::ClockDrift) { bound as i64 - drift as i64 } else { 0 },
             jumps: on(Fault::WallJump).then_some(key),
         }
     }
 
-    /// What it shows so long after the process began.
-    fn shows(&self, since: u64) -> u64 {
+    /// Returns the clock's reading `since` true nanoseconds after the process started.
+    fn reading_at(&self, since: u64) -> u64 {
         let drift = i128::from(since) * i128::from(self.drift_ppm) / 1_000_000;
         self.offset + since.saturating_add_signed(drift as i64)
     }
@@ -186,21 +186,22 @@ impl SimClock {
 
 impl Clock for SimClock {
     fn now(&self) -> Mono {
-        Mono(self.shows(self.wheel.now() - self.born))
+        Mono(self.reading_at(self.wheel.now() - self.started_at))
     }
-    /// Hours ahead or back from one moment to the next: nothing that is promised may depend on it.
+    /// Returns the wall-clock time, which may jump by hours in either direction. No guarantee may
+    /// depend on it.
     fn wall_ms(&self) -> u64 {
         let now = self.wheel.now();
         let jump =
-            self.jumps.map_or(0, |key| seed::at(key, now / WALL_STRETCH) % (2 * WALL_MS_MAX));
+            self.jumps.map_or(0, |key| seed::at(key, now / WALL_JUMP_INTERVAL) % (2 * WALL_MS_MAX));
         1_700_000_000_000 - WALL_MS_MAX + jump + now / 1_000_000
     }
     fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
         let shown = at.0.saturating_sub(self.offset);
-        // As long as it takes a slow clock to get there, or a fast one; rounded up.
+        // Convert the deadline from this clock's rate to true time, rounding up.
         let rate = (1_000_000 + self.drift_ppm) as u128;
         let since = (u128::from(shown) * 1_000_000).div_ceil(rate) + 1_000_000;
         let since = if self.drift_ppm == 0 { shown } else { since.min(u64::MAX.into()) as u64 };
-        Box::pin(self.wheel.sleep_until(since.saturating_add(self.born)))
+        Box::pin(self.wheel.sleep_until(since.saturating_add(self.started_at)))
     }
 }

@@ -1,18 +1,19 @@
-//! A member's disk as its process sees it: a `MemDisk`, fenced by process, that costs time.
+//! A process's view of its disk: a `MemDisk` that adds latency and rejects operations once the
+//! process is dead.
 //!
-//! An operation takes effect at once and leaves a debt of time after, which the dedicated task
-//! that did it pays before it runs on (`tasks`): a slow disk holds up its member and nobody else.
-//! When the power fails inside an operation, the process is killed there and then: nothing that it
-//! still does, and no destructor of its tasks, reaches the disk or the network again.
+//! An operation takes effect immediately and accrues latency. The dedicated task that performed it
+//! sleeps for that long before it continues (see `process`), so a slow disk delays only its own
+//! member. If the power fails during an operation, the process is killed at once. Nothing that it
+//! does afterward, including its tasks' destructors, reaches the disk or the network.
 
-use super::process::Life;
+use super::process::SimProcess;
 use quorate::io::{Disk, DiskLock, File, MemDisk, OpenMode};
 use quorate::types::StorageError;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Numbers of the operations in the trace.
+/// Operation codes, which are mixed into the trace hash.
 #[derive(Clone, Copy)]
 enum Op {
     Open = 1,
@@ -28,41 +29,42 @@ enum Op {
 #[derive(Clone)]
 pub struct SimDisk {
     disk: MemDisk,
-    life: Arc<Life>,
+    sim_process: Arc<SimProcess>,
 }
 
 impl std::fmt::Debug for SimDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SimDisk").field("process", &self.life.number).finish_non_exhaustive()
+        f.debug_struct("SimDisk").field("process", &self.sim_process.number).finish_non_exhaustive()
     }
 }
 
 impl SimDisk {
-    pub fn new(disk: MemDisk, life: Arc<Life>) -> SimDisk {
-        SimDisk { disk, life }
+    pub fn new(disk: MemDisk, sim_process: Arc<SimProcess>) -> SimDisk {
+        SimDisk { disk, sim_process }
     }
 
-    /// Whether this process still runs; if not, the operation does not take place.
+    /// Returns an error if the process is dead, so that the operation does not take place.
     fn alive(&self, op: &'static str, path: &Path) -> Result<(), StorageError> {
-        if self.life.is_over() {
+        if self.sim_process.is_dead() {
             let source = io::Error::other("the process is dead");
             return Err(StorageError::io(op, path, source));
         }
         Ok(())
     }
 
-    /// After each operation that may change the disk.
+    /// Accounts for an operation that may have changed the disk: charges its latency, traces it,
+    /// and kills the process if the power has failed.
     fn done(&self, op: Op, path: &Path, bytes: usize) {
-        let costs = &self.life.costs;
-        self.life.owe_us(match op {
+        let costs = &self.sim_process.costs;
+        self.sim_process.charge_us(match op {
             Op::Sync | Op::SyncDir | Op::MakeDir => costs.sync_us,
             Op::Write => costs.write_us,
             Op::Open | Op::Length | Op::Rename | Op::Unlink => costs.write_us / 4,
         });
         let name = path.to_string_lossy();
-        self.life.trace(0xd0 + op as u64, bytes as u64, name.as_bytes());
+        self.sim_process.trace(0xd0 + op as u64, bytes as u64, name.as_bytes());
         if self.disk.is_off() {
-            self.life.power_failed();
+            self.sim_process.power_failed();
         }
     }
 }
@@ -142,7 +144,7 @@ impl File for SimFile {
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         self.disk.alive("read", self.path())?;
-        self.disk.life.owe_us(self.disk.life.costs.write_us / 4);
+        self.disk.sim_process.charge_us(self.disk.sim_process.costs.write_us / 4);
         self.file.read_at(buf, offset)
     }
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {

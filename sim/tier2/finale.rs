@@ -1,12 +1,12 @@
-//! How a seed of whole servers ends: everything heals, every member serves, all replicas and
-//! watchers agree with the log; the power fails everywhere, and all of it again; then every member
-//! is asked to stop, and does.
+//! The final checks of a `servers` seed. All faults are healed, every member must serve reads, and
+//! all replicas and watchers must agree with the Raft log. Then every machine loses power and the
+//! checks are repeated. Finally, every member must stop gracefully.
 
-use super::chaos::meet_foreign;
+use super::chaos::run_foreign_member;
 use super::clients::perform;
-use super::judge::Told;
+use super::judge::Response;
 use super::race::{First, race};
-use super::rpc::Line;
+use super::rpc::Channel;
 use super::story::lock;
 use super::stranger;
 use super::tenants::Tenant;
@@ -27,14 +27,14 @@ use quorate::types::prng::Prng;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-const LOOK_US: u64 = 20 * MS;
+const POLL_US: u64 = 20 * MS;
 
-/// See the module's documentation.
+/// Runs the final checks, after fault injection has ended.
 pub struct Finale {
     pub world: Arc<World>,
     pub watchers: Vec<Arc<Watcher>>,
     pub clients: Vec<JoinHandle<()>>,
-    lines: Arc<Mutex<Prng>>,
+    delays: Arc<Mutex<Prng>>,
 }
 
 impl Finale {
@@ -43,27 +43,28 @@ impl Finale {
         watchers: Vec<Arc<Watcher>>,
         clients: Vec<JoinHandle<()>>,
     ) -> Finale {
-        let lines = Arc::new(Mutex::new(world.plan.stream("finale-lines")));
-        Finale { world, watchers, clients, lines }
+        let delays = Arc::new(Mutex::new(world.plan.stream("finale-lines")));
+        Finale { world, watchers, clients, delays }
     }
 
-    /// Time enough for elections, a client that waits for a dead member, back-offs and a snapshot.
+    /// Returns the timeout for recovery. It allows for elections, a client waiting on a dead
+    /// member, backoffs and a Raft snapshot.
     fn bound_us(&self) -> u64 {
         let plan = &self.world.plan;
-        // A stream for bulk whose other end has gone is found dead after half a minute
-        // (`transport::dial`): a state that comes by it is fetched once more then.
+        // A half-open bulk stream is detected only after 30 s (`transport::dial`). A Raft snapshot
+        // that was using the stream is then fetched again.
         let is_half_open = plan.faults.get(&Fault::HalfOpen) == Some(&true);
         let dead_bulk = if is_half_open { 30 * SECOND } else { 0 };
         plan.election_us() * 10 + plan.timeout_us * 2 + 15 * SECOND + dead_bulk
     }
 
-    fn line(&self, host: usize) -> Line {
-        Line::new(self.world.clone(), host, self.lines.clone())
+    fn channel(&self, host: usize) -> Channel {
+        Channel::new(self.world.clone(), host, self.delays.clone())
     }
 
-    pub async fn play(mut self, living: Vec<JoinHandle<Result<Tenant, Violation>>>) -> Checked {
+    pub async fn play(mut self, tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>) -> Checked {
         let world = self.world.clone();
-        world.story.note(|| "everything heals".to_owned());
+        world.recorder.note(|| "everything heals".to_owned());
         world.fabric.heal_all();
         for host in world.hosts() {
             let (disk, gone) = world.with(host, |machine| {
@@ -72,22 +73,23 @@ impl Finale {
             });
             disk.clear_faults();
             disk.clear_crash_after();
-            if gone && !world.story.is_broken() {
+            if gone && !world.recorder.is_broken() {
                 world.start(host, Role::Member);
             }
         }
-        // Under load one will do: with logs trimmed to two entries and snapshots in pieces of 512
-        // bytes, a member that was away may chase one snapshot after the other until load ends.
+        // Under load, require only one member to serve. With Raft logs trimmed to two entries and
+        // 512-byte snapshot chunks, a lagging member may need one snapshot after another until the
+        // load ends.
         self.serve_somewhere().await?;
         world.quiet.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
             let _ = client.await;
         }
-        self.serve_again().await?;
+        self.serve_everywhere().await?;
         let mut tenants = Vec::new();
-        self.serves_tenants(async {
-            for tenant in living {
-                tenants.push(tenant.await.expect("nobody ends it")?);
+        self.await_tenants(async {
+            for tenant in tenant_tasks {
+                tenants.push(tenant.await.expect("tenant tasks are never aborted")?);
             }
             let [one, other] = &mut tenants[..] else { return Ok(()) };
             one.flood(other).await?;
@@ -95,34 +97,35 @@ impl Finale {
         })
         .await?;
         if world.plan.on(Fault::ForeignPeer) {
-            self.foreign_in_the_calm().await?;
+            self.check_foreign_is_refused().await?;
         }
         if world.plan.on(Fault::Stranger) {
-            stranger::all_in_the_calm(&world).await?;
+            stranger::check_all_kinds(&world).await?;
         }
         self.settle().await?;
         self.compare().await?;
-        world.story.note(|| "the power fails everywhere".to_owned());
+        world.recorder.note(|| "the power fails everywhere".to_owned());
         for host in world.hosts() {
-            world.story.fired(Fault::Crash);
-            world.story.mattered(Fault::Crash);
+            world.recorder.fired(Fault::Crash);
+            world.recorder.mattered(Fault::Crash);
             world.kill(host, true);
         }
         for host in world.hosts() {
             world.start(host, Role::Member);
         }
-        self.serve_again().await?;
+        self.serve_everywhere().await?;
         for tenant in &tenants {
-            self.serves_tenants(tenant.look()).await?;
+            self.await_tenants(tenant.check_content()).await?;
         }
         self.settle().await?;
         self.compare().await?;
         self.stop_all().await
     }
 
-    /// They may have all of their lives before them.
-    async fn serves_tenants(&self, asked: impl Future<Output = Checked>) -> Checked {
-        match race(asked, self.world.sleep_us(3 * self.bound_us())).await {
+    /// Waits for the tenants' `work`. The timeout is generous, because their whole scenario may
+    /// still be ahead of them.
+    async fn await_tenants(&self, work: impl Future<Output = Checked>) -> Checked {
+        match race(work, self.world.sleep_us(3 * self.bound_us())).await {
             First::A(checked) => checked,
             First::B(()) => {
                 broken!(
@@ -134,24 +137,24 @@ impl Finale {
     }
 
     async fn wait(&self, what: impl Fn() -> bool) -> bool {
-        let until = self.world.story.now_us() + self.bound_us();
+        let until = self.world.recorder.now_us() + self.bound_us();
         while !what() {
-            if self.world.story.now_us() > until || self.world.story.is_broken() {
+            if self.world.recorder.now_us() > until || self.world.recorder.is_broken() {
                 return false;
             }
-            self.world.sleep_us(LOOK_US).await;
+            self.world.sleep_us(POLL_US).await;
         }
         true
     }
 
-    /// A linearizable read of everything through any member.
+    /// Checks that at least one member serves a linearizable read of all keys in time.
     async fn serve_somewhere(&self) -> Checked {
-        let until = self.world.story.now_us() + self.bound_us();
+        let until = self.world.recorder.now_us() + self.bound_us();
         for host in self.world.hosts().cycle() {
-            if self.world.story.is_broken() || self.serves(host).await? {
+            if self.world.recorder.is_broken() || self.serves(host).await? {
                 return Ok(());
             }
-            if self.world.story.now_us() >= until {
+            if self.world.recorder.now_us() >= until {
                 let what = "nobody serves a read within the bound after the healing";
                 return broken!("no-service", format!("{what}\n  {}", self.world.states()));
             }
@@ -159,12 +162,12 @@ impl Finale {
         Ok(())
     }
 
-    /// And through every member.
-    async fn serve_again(&self) -> Checked {
+    /// Checks that every member serves a linearizable read of all keys in time.
+    async fn serve_everywhere(&self) -> Checked {
         for host in self.world.hosts() {
-            let until = self.world.story.now_us() + self.bound_us();
-            while !self.world.story.is_broken() && !self.serves(host).await? {
-                if self.world.story.now_us() >= until {
+            let until = self.world.recorder.now_us() + self.bound_us();
+            while !self.world.recorder.is_broken() && !self.serves(host).await? {
+                if self.world.recorder.now_us() >= until {
                     let what = "does not serve a read within the bound after the healing";
                     let detail = format!("member {host} {what}\n  {}", self.world.states());
                     return broken!("no-service", detail);
@@ -174,33 +177,35 @@ impl Finale {
         Ok(())
     }
 
-    /// Asks the member for everything, for a second.
+    /// Reads all keys through `host` with a timeout of one second, and returns whether the read
+    /// succeeded.
     async fn serves(&self, host: usize) -> Result<bool, Violation> {
-        let story = &self.world.story;
+        let recorder = &self.world.recorder;
         let call = Call::Range(everything());
-        let began_us = story.now_us();
-        let id = lock(&self.world.judge).history.begin(began_us, GroupId::ROOT, call.clone());
-        let asked = perform(self.line(host), call.clone());
-        let told = race(asked, self.world.sleep_us(SECOND)).await;
-        if let First::A(Ok(told)) = told {
-            lock(&self.world.judge).heard(story.now_us(), id, &call, &told)?;
+        let began_us = recorder.now_us();
+        let id = lock(&self.world.checker).history.begin(began_us, GroupId::ROOT, call.clone());
+        let request = perform(self.channel(host), call.clone());
+        let response = race(request, self.world.sleep_us(SECOND)).await;
+        if let First::A(Ok(response)) = response {
+            lock(&self.world.checker).check_response(recorder.now_us(), id, &call, &response)?;
             return Ok(true);
         }
-        if let First::A(Err(status)) = told {
-            story.note(|| format!("member {host} does not serve yet: {status}"));
+        if let First::A(Err(status)) = response {
+            recorder.note(|| format!("member {host} does not serve yet: {status}"));
         }
-        lock(&self.world.judge).history.abandon(id);
+        lock(&self.world.checker).history.abandon(id);
         self.world.sleep_us(self.world.plan.tick_us).await;
         Ok(false)
     }
 
-    /// With all links open, both sides must say that they refuse each other.
-    async fn foreign_in_the_calm(&self) -> Checked {
+    /// Checks that, with all links healthy, the cluster and a foreign member both log that they
+    /// reject each other.
+    async fn check_foreign_is_refused(&self) -> Checked {
         let world = &self.world;
         let host = (world.plan.seed % world.plan.members as u64) as usize;
-        world.story.fired(Fault::ForeignPeer);
-        let both = meet_foreign(world, host, 6 * SECOND).await;
-        if world.story.is_broken() {
+        world.recorder.fired(Fault::ForeignPeer);
+        let both = run_foreign_member(world, host, 6 * SECOND).await;
+        if world.recorder.is_broken() {
             return Ok(());
         }
         ensure!(
@@ -209,15 +214,15 @@ impl Finale {
             "a member of another cluster at the address of {host} was not refused by both sides"
         );
         world.start(host, Role::Member);
-        self.serve_again().await
+        self.serve_everywhere().await
     }
 
-    /// Every member applies all that is committed, nobody waits for anything, and the watchers
-    /// have been told everything.
+    /// Waits until every member has applied all committed entries, no proposal is pending, and the
+    /// watchers have caught up.
     async fn settle(&self) -> Checked {
         let world = &self.world;
-        let even = || {
-            let committed = lock(&world.judge).committed().0;
+        let is_converged = || {
+            let committed = lock(&world.checker).committed().0;
             world.hosts().all(|host| {
                 world.node(host).is_some_and(|node| {
                     let status = node.status();
@@ -228,66 +233,67 @@ impl Finale {
                 })
             })
         };
-        // Twice, a moment apart: leases may be running out, a new leader may add an entry.
-        let settled = self.wait(even).await && self.wait(even).await;
-        if world.story.is_broken() {
+        // Check twice, because leases may be expiring, or a new leader may append an entry.
+        let settled = self.wait(is_converged).await && self.wait(is_converged).await;
+        if world.recorder.is_broken() {
             return Ok(());
         }
         if !settled {
             return broken!(
                 "not-converged",
-                format!("committed {}\n  {}", lock(&world.judge).committed(), self.world.states()),
+                format!("committed {}\n  {}", lock(&world.checker).committed(), self.world.states()),
             );
         }
-        let told = || {
-            let revision = lock(&world.judge).revision();
+        let is_delivered = || {
+            let revision = lock(&world.checker).revision();
             self.watchers.iter().all(|watcher| watcher.done() >= revision)
         };
-        if !self.wait(told).await && !world.story.is_broken() {
+        if !self.wait(is_delivered).await && !world.recorder.is_broken() {
             let done: Vec<i64> = self.watchers.iter().map(|watcher| watcher.done()).collect();
             return broken!(
                 "watch-silent",
-                format!("watchers were told up to {done:?} of {}", lock(&world.judge).revision()),
+                format!("watchers were told up to {done:?} of {}", lock(&world.checker).revision()),
             );
         }
         Ok(())
     }
 
-    /// The content, the leases and the hash of every member, as it tells them itself.
+    /// Checks the keys, leases and HashKV that each member reports through its API.
     async fn compare(&self) -> Checked {
         let world = &self.world;
         for host in world.hosts() {
-            if world.story.is_broken() {
+            if world.recorder.is_broken() {
                 return Ok(());
             }
-            let before = lock(&world.judge).committed();
-            // A lease may have run out just now, and this member be about to hear of it.
-            let is_level =
+            let before = lock(&world.checker).committed();
+            // A lease may have just expired, and this member may not have applied the revoke yet.
+            let is_caught_up =
                 world.node(host).is_some_and(|node| node.status().applied_index == before.0);
             let call = Call::Range(RangeRequest { serializable: true, ..everything() });
-            let now_us = world.story.now_us();
-            let id = lock(&world.judge).history.begin(now_us, GroupId::ROOT, call.clone());
-            let told = match perform(self.line(host), call.clone()).await {
-                Ok(told) => told,
+            let now_us = world.recorder.now_us();
+            let id = lock(&world.checker).history.begin(now_us, GroupId::ROOT, call.clone());
+            let response = match perform(self.channel(host), call.clone()).await {
+                Ok(response) => response,
                 Err(status) => return broken!("no-service", format!("member {host}: {status}")),
             };
-            let now_us = world.story.now_us();
-            lock(&world.judge).heard(now_us, id, &call, &told)?;
-            let revision = match &told {
-                Told::Range(told) => told.header.as_ref().map_or(0, |header| header.revision),
+            let now_us = world.recorder.now_us();
+            lock(&world.checker).check_response(now_us, id, &call, &response)?;
+            let revision = match &response {
+                Response::Range(response) => response.header.as_ref().map_or(0, |header| header.revision),
                 _ => 0,
             };
-            let leases = LeaseClient::new(self.line(host))
+            let leases = LeaseClient::new(self.channel(host))
                 .lease_leases(pb::LeaseLeasesRequest {})
                 .await
-                .map(|told| told.into_inner().leases);
+                .map(|response| response.into_inner().leases);
             {
-                let judge = lock(&world.judge);
-                let model = judge.history.model(GroupId::ROOT);
+                let checker = lock(&world.checker);
+                let model = checker.history.model(GroupId::ROOT);
                 let expected: Vec<i64> = model.lease_ttls().map(|(id, _)| id.0).collect();
-                let now = judge.revision();
-                // A lease may run out meanwhile: what was told is then older than the log.
-                let still = is_level && judge.committed() == before;
+                let now = checker.revision();
+                // If a lease expires during the calls, the responses may be older than the Raft
+                // log.
+                let still = is_caught_up && checker.committed() == before;
                 if let Ok(leases) = leases
                     && still
                 {
@@ -305,11 +311,11 @@ impl Finale {
                     "member {host} is at revision {revision}, the log at {now}"
                 );
             }
-            let told = MaintenanceClient::new(self.line(host))
+            let response = MaintenanceClient::new(self.channel(host))
                 .hash_kv(pb::HashKvRequest { revision: 0 })
                 .await;
-            if let Ok(told) = told {
-                lock(&world.judge).hash_kv(host, &told.into_inner())?;
+            if let Ok(response) = response {
+                lock(&world.checker).hash_kv(host, &response.into_inner())?;
             }
         }
         Ok(())
@@ -321,13 +327,13 @@ impl Finale {
                 machine.stopping = true;
                 machine.process.as_ref().and_then(|process| process.running.clone())
             });
-            // The canary's members are never told.
+            // The `stop-hangs` canary never requests the stop.
             if let Some(running) = running.filter(|_| !is_spoilt("stop-hangs")) {
                 running.stop();
             }
         }
         let gone = || self.world.hosts().all(|host| self.world.with(host, |m| m.process.is_none()));
-        if !self.wait(gone).await && !self.world.story.is_broken() {
+        if !self.wait(gone).await && !self.world.recorder.is_broken() {
             return broken!("stop-hangs", "members were asked to stop and did not".to_owned());
         }
         Ok(())

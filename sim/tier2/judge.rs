@@ -1,9 +1,9 @@
-//! What members apply and what clients are told, against the reference model.
+//! Checks applied entries and gRPC responses against the reference model.
 //!
-//! Answers over gRPC do not say where in the log their command is. Its place is then the first one
-//! after everything that had been answered before the call, with the same command and the outcome
-//! told, that no other answer has taken. (Calls are judged in the order in which they end, so the
-//! first place is always a right choice if there is any.) Everything else is tier 1's `history`.
+//! A gRPC response does not include its command's log index. The checker matches it to the first
+//! unclaimed entry that has the same command and outcome, and that follows everything acknowledged
+//! before the call began. Calls are checked in the order in which they end, so the first match is
+//! always a valid choice. The remaining checks are in `history`, as for the `members` tier.
 
 use crate::history::{Answer, Call, CallId, History};
 use crate::model::Outcome;
@@ -19,9 +19,9 @@ use quorate::types::{ApiError, Entry, EntryKind, GroupId, LogIndex, Term};
 use std::collections::BTreeMap;
 use tonic::Status;
 
-/// A response, as it came.
+/// A gRPC response. Its `Debug` text is mixed into the trace hash.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
+pub enum Response {
     Put(pb::PutResponse),
     Delete(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
@@ -32,37 +32,37 @@ pub enum Told {
     KeepAlive(pb::LeaseKeepAliveResponse),
 }
 
-impl Told {
+impl Response {
     pub fn header(&self) -> Option<&pb::ResponseHeader> {
         match self {
-            Told::Put(r) => r.header.as_ref(),
-            Told::Delete(r) => r.header.as_ref(),
-            Told::Txn(r) => r.header.as_ref(),
-            Told::Range(r) => r.header.as_ref(),
-            Told::Compact(r) => r.header.as_ref(),
-            Told::Grant(r) => r.header.as_ref(),
-            Told::Revoke(r) => r.header.as_ref(),
-            Told::KeepAlive(r) => r.header.as_ref(),
+            Response::Put(r) => r.header.as_ref(),
+            Response::Delete(r) => r.header.as_ref(),
+            Response::Txn(r) => r.header.as_ref(),
+            Response::Range(r) => r.header.as_ref(),
+            Response::Compact(r) => r.header.as_ref(),
+            Response::Grant(r) => r.header.as_ref(),
+            Response::Revoke(r) => r.header.as_ref(),
+            Response::KeepAlive(r) => r.header.as_ref(),
         }
     }
 }
 
-/// What the response to a command with this outcome is, whole. `None` for an error.
-fn response(outcome: &Outcome, header: &pb::ResponseHeader) -> Option<Told> {
+/// Returns the full response that a command with this outcome should get, or `None` for an error.
+fn expected_response(outcome: &Outcome, header: &pb::ResponseHeader) -> Option<Response> {
     let header = pb::ResponseHeader { revision: outcome.revision, ..*header };
     let at = Some(header);
     Some(match outcome.reply.clone().ok()? {
-        Reply::Put(reply) => Told::Put(convert::put_reply_to_proto(at, reply)),
-        Reply::DeleteRange(reply) => Told::Delete(convert::delete_reply_to_proto(at, reply)),
-        Reply::Txn(reply) => Told::Txn(convert::txn_reply_to_proto(header, reply)),
-        Reply::Compact => Told::Compact(pb::CompactionResponse { header: at }),
-        Reply::LeaseGrant { id, ttl_seconds } => Told::Grant(pb::LeaseGrantResponse {
+        Reply::Put(reply) => Response::Put(convert::put_reply_to_proto(at, reply)),
+        Reply::DeleteRange(reply) => Response::Delete(convert::delete_reply_to_proto(at, reply)),
+        Reply::Txn(reply) => Response::Txn(convert::txn_reply_to_proto(header, reply)),
+        Reply::Compact => Response::Compact(pb::CompactionResponse { header: at }),
+        Reply::LeaseGrant { id, ttl_seconds } => Response::Grant(pb::LeaseGrantResponse {
             header: at,
             id: id.0,
             ttl: ttl_seconds,
             error: String::new(),
         }),
-        Reply::LeaseRevoke => Told::Revoke(pb::LeaseRevokeResponse { header: at }),
+        Reply::LeaseRevoke => Response::Revoke(pb::LeaseRevokeResponse { header: at }),
         _ => return None,
     })
 }
@@ -70,29 +70,31 @@ fn response(outcome: &Outcome, header: &pb::ResponseHeader) -> Option<Told> {
 type Log = BTreeMap<LogIndex, (Term, u64, usize)>;
 
 #[derive(Default)]
-pub struct Judge {
+pub struct Checker {
     pub history: History,
-    /// Each committed entry, by whoever applied it first.
+    /// The root group's committed entries: the term, the data hash and the machine that applied
+    /// each first.
     log: Log,
-    /// The same of further groups, whose answers `tenants` judges.
-    further: BTreeMap<GroupId, Log>,
-    /// HashKV by (revision, compacted revision), and who told it first.
+    /// The committed entries of the non-root groups, whose responses `tenants` checks.
+    non_root: BTreeMap<GroupId, Log>,
+    /// The HashKV for each (revision, compact revision), and the machine that reported it first.
     hashes: BTreeMap<(i64, i64), (u32, usize)>,
 }
 
-impl Judge {
-    /// `drift_ppm` bounds how much faster than true time a member's clock goes.
-    pub fn new(drift_ppm: u64) -> Judge {
-        Judge { history: History::new(1, drift_ppm), ..Judge::default() }
+impl Checker {
+    /// Creates the checker. `drift_ppm` bounds how much faster than true time a member's clock
+    /// runs.
+    pub fn new(drift_ppm: u64) -> Checker {
+        Checker { history: History::new(1, drift_ppm), ..Checker::default() }
     }
 
-    /// The end of the committed log, as far as anybody has applied it. Every log begins with what
-    /// its founding was told.
+    /// Returns the highest index that any member has applied in the root group, or `BOOT_INDEX` if
+    /// none has applied an entry yet.
     pub fn committed(&self) -> LogIndex {
         self.log.last_key_value().map_or(BOOT_INDEX, |(index, _)| *index)
     }
 
-    /// Terms that entries were committed in.
+    /// Returns the number of terms that have committed entries.
     pub fn terms(&self) -> u64 {
         let mut terms: Vec<Term> = self.log.values().map(|row| row.0).collect();
         terms.dedup();
@@ -103,11 +105,11 @@ impl Judge {
         self.history.model(GroupId::ROOT).revision()
     }
 
-    /// A member is about to apply an entry.
+    /// Checks an entry that `host` is about to apply, and adds it to the history if it is new.
     pub fn applying(&mut self, now_us: u64, host: usize, group: GroupId, entry: &Entry) -> Checked {
         let mine = (entry.term, hash_bytes(&entry.data));
         let is_root = group == GroupId::ROOT;
-        let log = if is_root { &mut self.log } else { self.further.entry(group).or_default() };
+        let log = if is_root { &mut self.log } else { self.non_root.entry(group).or_default() };
         if let Some((term, hash, first)) = log.get(&entry.index) {
             ensure!(
                 (*term, *hash) == mine,
@@ -128,67 +130,69 @@ impl Judge {
         self.history.commit(now_us, group, entry, proposal)
     }
 
-    /// A client hears a response.
-    pub fn heard(
+    /// Checks a successful response, and converts it to an `Answer`.
+    pub fn check_response(
         &mut self,
         now_us: u64,
         id: CallId,
         call: &Call,
-        told: &Told,
+        response: &Response,
     ) -> Result<Answer, crate::safety::Violation> {
-        let header = told.header().copied().unwrap_or_default();
+        let header = response.header().copied().unwrap_or_default();
         let revision = header.revision;
-        let answer = match (call, told) {
+        let answer = match (call, response) {
             (Call::Write(command), _) => {
-                let fits = |outcome: &Outcome| response(outcome, &header).as_ref() == Some(told);
-                match self.history.place(id, fits) {
+                let fits = |outcome: &Outcome| expected_response(outcome, &header).as_ref() == Some(response);
+                match self.history.find_index(id, fits) {
                     Ok((index, outcome)) => Answer::Wrote { reply: outcome.reply, revision, index },
                     Err(near) => {
                         ensure!(
                             false,
                             "wrong-reply",
-                            "{command:?}\n  is answered {told:?}\n  the log says {near:?}"
+                            "{command:?}\n  is answered {response:?}\n  the log says {near:?}"
                         );
-                        return Ok(self.unheard(id));
+                        return Ok(self.abandon_call(id));
                     }
                 }
             }
-            (Call::Range(_), Told::Range(r)) => {
+            (Call::Range(_), Response::Range(r)) => {
                 let kvs = r.kvs.iter().cloned().map(convert::key_value_from_proto).collect();
                 let reply = RangeReply { kvs, more: r.more, count: r.count };
                 Answer::Range { reply, revision }
             }
-            (Call::ReadTxn(request), Told::Txn(_)) => {
+            (Call::ReadTxn(request), Response::Txn(_)) => {
                 let model = self.history.model(GroupId::ROOT);
                 let reply: TxnReply = model.read_txn_at(request, revision);
                 let outcome = Outcome { reply: Ok(Reply::Txn(reply.clone())), revision };
-                let expected = response(&outcome, &header);
+                let expected = expected_response(&outcome, &header);
                 ensure!(
-                    expected.as_ref() == Some(told),
+                    expected.as_ref() == Some(response),
                     "wrong-read",
-                    "{request:?}\n  answered {told:?}\n  expected {expected:?}"
+                    "{request:?}\n  answered {response:?}\n  expected {expected:?}"
                 );
                 Answer::ReadTxn { reply, revision }
             }
-            (Call::KeepAlive(_), Told::KeepAlive(r)) => Answer::KeptAlive { ttl_seconds: r.ttl },
-            (call, told) => {
-                ensure!(false, "wrong-kind", "{call:?} is answered {told:?}");
-                return Ok(self.unheard(id));
+            (Call::KeepAlive(_), Response::KeepAlive(r)) => Answer::KeptAlive { ttl_seconds: r.ttl },
+            (call, response) => {
+                ensure!(false, "wrong-kind", "{call:?} is answered {response:?}");
+                return Ok(self.abandon_call(id));
             }
         };
         self.history.end(now_us, id, answer.clone())?;
         Ok(answer)
     }
 
-    /// Only where a rule is switched off: an answer that nothing can be made of.
-    fn unheard(&mut self, id: CallId) -> Answer {
+    /// Abandons a call whose response cannot be interpreted. This is reached only if the invariant
+    /// is disabled.
+    fn abandon_call(&mut self, id: CallId) -> Answer {
         self.history.abandon(id);
         Answer::Failed { error: ApiError::Timeout, never: false }
     }
 
-    /// A client hears an error. One that is not in the table says nothing about the call's fate.
-    pub fn refused(&mut self, now_us: u64, id: CallId, status: &Status) -> Checked {
-        match known(status) {
+    /// Checks an error response. An error that is not in `errors::ALL` leaves the call's outcome
+    /// unknown.
+    pub fn check_error(&mut self, now_us: u64, id: CallId, status: &Status) -> Checked {
+        match api_error(status) {
             Some(error) => {
                 let never = is_never(&error);
                 self.history.end(now_us, id, Answer::Failed { error, never })
@@ -200,26 +204,26 @@ impl Judge {
         }
     }
 
-    /// HashKV answers for one history agree, whoever gives them.
-    pub fn hash_kv(&mut self, host: usize, told: &pb::HashKvResponse) -> Checked {
-        let key = (told.hash_revision, told.compact_revision);
-        let (hash, first) = *self.hashes.entry(key).or_insert((told.hash, host));
+    /// Checks that all members report the same HashKV for the same revision and compact revision.
+    pub fn hash_kv(&mut self, host: usize, response: &pb::HashKvResponse) -> Checked {
+        let key = (response.hash_revision, response.compact_revision);
+        let (hash, first) = *self.hashes.entry(key).or_insert((response.hash, host));
         ensure!(
-            hash == told.hash,
+            hash == response.hash,
             "hash-kv",
-            "{host} says {told:?}, {first} said hash {hash} for the same history"
+            "{host} says {response:?}, {first} said hash {hash} for the same history"
         );
         Ok(())
     }
 }
 
-/// The row of the table of errors that a status is.
-fn known(status: &Status) -> Option<ApiError> {
+/// Returns the `ApiError` that has the code and message of `status`, if any.
+fn api_error(status: &Status) -> Option<ApiError> {
     let is_it = |error: &&ApiError| errors::row(error) == (status.code(), status.message());
     errors::ALL.iter().find(is_it).cloned()
 }
 
-/// Whether the error promises that the command was not and will not be applied.
+/// Returns whether the error guarantees that the command was not and will not be applied.
 fn is_never(error: &ApiError) -> bool {
     use ApiError::*;
     matches!(

@@ -1,6 +1,6 @@
-//! What members log: lines of the story, and proof that a refusal was said aloud.
+//! Captures the members' log output for the trace, and counts the messages that checkers rely on.
 
-use super::story::{Story, lock};
+use super::story::{Recorder, lock};
 use madsim::task::NodeId;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -10,42 +10,42 @@ use tracing::field::{Field, Visit};
 use tracing::span;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// What was logged and counts.
+/// Counts of notable log messages.
 #[derive(Default)]
-pub struct Heard {
-    /// The machines of all processes.
+pub struct LogCounts {
+    /// Maps each process's madsim node to its machine.
     machines: Mutex<BTreeMap<NodeId, usize>>,
-    /// Refusals of a foreign cluster, by the machine that logged them.
+    /// Number of "cluster ID mismatch" messages, by the machine that logged them.
     refusals: Mutex<BTreeMap<usize, u64>>,
     installs: AtomicU64,
 }
 
-impl Heard {
+impl LogCounts {
     pub fn know(&self, process: NodeId, host: usize) {
         lock(&self.machines).insert(process, host);
     }
-    /// The machine whose process runs now.
+    /// Returns the machine of the currently running process.
     fn machine(&self) -> Option<usize> {
         lock(&self.machines).get(&madsim::plugin::node()).copied()
     }
-    /// Raft snapshots that members have installed.
+    /// Returns the number of Raft snapshots that members have installed.
     pub fn installs(&self) -> u64 {
         self.installs.load(Ordering::Relaxed)
     }
-    /// Refusals by this machine.
+    /// Returns the number of cluster ID mismatches that `host` has logged.
     pub fn refused_by(&self, host: usize) -> u64 {
         lock(&self.refusals).get(&host).copied().unwrap_or(0)
     }
-    /// By all the others.
-    pub fn refused_but(&self, host: usize) -> u64 {
+    /// Returns the number of cluster ID mismatches that machines other than `host` have logged.
+    pub fn refused_by_others(&self, host: usize) -> u64 {
         lock(&self.refusals).iter().filter(|(by, _)| **by != host).map(|(_, count)| count).sum()
     }
 }
 
-/// Takes the place of the server's log on a seed's thread.
+/// The `tracing` subscriber that replaces the server's logger on a seed's thread.
 pub struct Log {
-    pub story: Arc<Story>,
-    pub heard: Arc<Heard>,
+    pub recorder: Arc<Recorder>,
+    pub log_counts: Arc<LogCounts>,
 }
 
 impl Subscriber for Log {
@@ -63,23 +63,23 @@ impl Subscriber for Log {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line::default();
         event.record(&mut line);
-        let host = self.heard.machine();
+        let host = self.log_counts.machine();
         if line.message.contains("cluster ID mismatch")
             && let Some(host) = host
         {
-            *lock(&self.heard.refusals).entry(host).or_default() += 1;
+            *lock(&self.log_counts.refusals).entry(host).or_default() += 1;
         }
         if line.message == "applied snapshot" {
-            self.heard.installs.fetch_add(1, Ordering::Relaxed);
+            self.log_counts.installs.fetch_add(1, Ordering::Relaxed);
         }
-        self.story.note(|| {
+        self.recorder.note(|| {
             let who = host.map_or_else(|| "-".to_owned(), |host| host.to_string());
             format!("{who} logs {}: {}{}", event.metadata().level(), line.message, line.fields)
         });
     }
 }
 
-/// An event as one line.
+/// A log event formatted as one line.
 #[derive(Default)]
 struct Line {
     message: String,
@@ -88,7 +88,7 @@ struct Line {
 
 impl Visit for Line {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // Writing to a string does not fail.
+        // Writing to a string cannot fail.
         let _ = if field.name() == "message" {
             write!(self.message, "{value:?}")
         } else {

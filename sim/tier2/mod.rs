@@ -1,14 +1,15 @@
-//! Tier 2: whole servers. Everything of a member but the sockets: the async shell, the peers'
-//! streams with their handshake, dialing and framing, and the gRPC services, on madsim's executor
-//! and virtual time, with a network, a disk, a clock and randomness of our own.
+//! The `servers` tier (tier 2), which runs all of a member except its sockets: the async runtime,
+//! the peer connections with their handshake, dialing and framing, and the gRPC services. It uses
+//! madsim's executor and virtual time, with the simulator's own network, disk, clock and
+//! randomness.
 //!
-//! What tier 1 shows of consensus and storage is not shown again. This tier is for what lies
-//! around the synchronous core: what is lost, doubled or forgotten between tasks, streams and
-//! services. The checkers are tier 1's where they can be: the log is seen through what members are
-//! about to apply, and every answer is compared with the reference model.
+//! The `members` tier covers consensus and storage. This tier tests the code around the synchronous
+//! core, looking for work that is lost, duplicated or forgotten between tasks, streams and
+//! services. It reuses the `members` tier's checkers where possible: it observes the Raft log as
+//! members apply it, and compares every response with the reference model.
 //!
-//! Read first: `world` (machines and processes), `net`, `process`, then `judge`, `chaos`. Half of the seeds
-//! go on with `operator`, which backs up, loses and restores a second cluster.
+//! Start with `world` (machines and processes), `net` and `process`, then read `judge` and `chaos`.
+//! Half of the seeds continue with `operator`, which backs up, loses and restores a second cluster.
 
 mod chaos;
 mod clients;
@@ -38,18 +39,18 @@ use crate::rules::is_spoilt;
 use crate::run::{Job, Outcome};
 use crate::safety::broken;
 use clock::Wheel;
-use log::{Heard, Log};
+use log::{LogCounts, Log};
 use race::{First, race};
 use std::sync::Arc;
-use story::{Story, lock};
+use story::{Recorder, lock};
 use watch::Watcher;
 use world::{Role, World};
 
 const WATCHERS: usize = 3;
-/// No seed plays for so long, whatever its bounds add up to.
-const PLAY_US: u64 = 600 * SECOND;
+/// Virtual time after which a seed is considered hung.
+const RUN_US_MAX: u64 = 600 * SECOND;
 
-/// Negative controls of what only whole servers can break.
+/// Runs the checker self-tests for the invariants that are specific to this tier.
 pub fn self_check() {
     watch::self_check();
     chaos::self_check();
@@ -59,44 +60,44 @@ pub fn self_check() {
     tenants::self_check();
 }
 
-/// Plays one seed. Inside a madsim runtime, on a thread of its own.
+/// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.
 pub async fn play(job: Job) -> Outcome {
     let wheel = Wheel::new();
-    let story = Story::new(wheel.clone(), job.verbose);
-    let heard = Arc::new(Heard::default());
-    let log = Log { story: story.clone(), heard: heard.clone() };
+    let recorder = Recorder::new(wheel.clone(), job.verbose);
+    let log_counts = Arc::new(LogCounts::default());
+    let log = Log { recorder: recorder.clone(), log_counts: log_counts.clone() };
     let _listening = tracing::subscriber::set_default(log);
-    let world = World::new(plan(&job.seed), story.clone(), heard);
-    let play_us = if is_spoilt("hang") { MS } else { PLAY_US };
-    if let First::B(()) = race(acts(&world), wheel.sleep_us(play_us)).await {
-        story.check(broken!("hang", "the seed does not come to its end".to_owned()));
+    let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
+    let run_us_max = if is_spoilt("hang") { MS } else { RUN_US_MAX };
+    if let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await {
+        recorder.check(broken!("hang", "the seed does not come to its end".to_owned()));
     }
     for host in world.hosts() {
         world.kill(host, false);
     }
-    if world.plan.on(Fault::Operator) && !story.is_broken() {
-        let world = World::new(operator::plan(&world.plan), story.clone(), world.heard.clone());
-        story.check(operator::run(world.clone()).await);
+    if world.plan.on(Fault::Operator) && !recorder.is_broken() {
+        let world = World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        recorder.check(operator::run(world.clone()).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }
-    let (trace, events) = story.trace_hash();
-    let acked = lock(&world.judge).history.acked();
+    let (trace, events) = recorder.trace_hash();
+    let acked = lock(&world.checker).history.acked();
     Outcome {
         trace,
         events,
-        virtual_us: story.now_us(),
+        virtual_us: recorder.now_us(),
         acked,
         elections: world.elections(),
         restarts: world.restarts(),
-        snapshots: world.heard.installs(),
-        faults: story.counters(),
-        violation: story.take_violation(),
-        lines: story.take_lines(),
+        snapshots: world.log_counts.installs(),
+        faults: recorder.counters(),
+        violation: recorder.take_violation(),
+        lines: recorder.take_lines(),
         ..Outcome::default()
     }
 }
 
-async fn acts(world: &Arc<World>) {
+async fn run_phases(world: &Arc<World>) {
     for host in world.hosts() {
         world.start(host, Role::Member);
     }
@@ -110,13 +111,13 @@ async fn acts(world: &Arc<World>) {
     }
     let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::GroupCreate));
     let tenants = tenants
-        .map(|number| madsim::task::spawn(tenants::Tenant::live(world.clone(), number)))
+        .map(|number| madsim::task::spawn(tenants::Tenant::run(world.clone(), number)))
         .collect();
     chaos::run(world.clone()).await;
-    if world.story.is_broken() {
+    if world.recorder.is_broken() {
         return;
     }
     let finale = finale::Finale::new(world.clone(), watchers, clients);
     let checked = finale.play(tenants).await;
-    world.story.check(checked);
+    world.recorder.check(checked);
 }

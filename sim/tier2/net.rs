@@ -1,21 +1,20 @@
-//! The network between processes: byte streams as TCP gives them, and nothing better.
+//! The simulated network between processes: byte streams with TCP's guarantees and no others.
 //!
-//! A stream keeps its order and never loses a byte while it lives, but it may stall: what is sent
-//! over a link that is cut waits and is sent again after it heals; what a reader does not read
-//! fills a window and then holds up the writer. Nobody is told that a peer is dead: a killed
-//! process closes its streams if its machine can still say so; after a power failure there is
-//! silence until somebody writes to the machine that has come back. A stream may also be reset, or
-//! fall into a hole that neither end hears of.
+//! A live stream delivers all bytes in order, but may stall. Data sent over a cut link is
+//! retransmitted after the link heals. Unread data fills the window and then blocks the writer. A
+//! dead peer is not always reported: a killed process's streams are closed if its machine is still
+//! up, but after a power failure the peer notices nothing until it writes to the restarted machine.
+//! A stream may also be reset, or be black-holed without either end noticing.
 //!
 //! ```text
-//!   end 0 --pipe 0--> end 1      a pipe: chunks with the time of their arrival, a window
+//!   end 0 --pipe 0--> end 1      a pipe: chunks with their arrival times, and a window
 //!   end 0 <--pipe 1-- end 1
 //! ```
 
 use super::clock::Wheel;
-use super::process::Life;
+use super::process::SimProcess;
 use super::race::race;
-use super::story::{Story, lock};
+use super::story::{Recorder, lock};
 use crate::faults::Fault;
 use crate::plan::Plan;
 use bytes::{Bytes, BytesMut};
@@ -26,9 +25,9 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-/// Between two attempts to reach a machine that does not answer.
-const SYN_AGAIN_US: u64 = 700_000;
-/// Room that a read is given at least.
+/// Interval between connection attempts to a machine that does not respond.
+const SYN_RETRY_US: u64 = 700_000;
+/// Bytes reserved for a read when the caller's buffer is full.
 const READ_BYTES_MIN: usize = 16 << 10;
 
 #[derive(Clone, Copy, Default)]
@@ -39,38 +38,38 @@ struct Link {
 
 #[derive(Default)]
 struct Host {
-    /// Powered: it can say that a process is gone.
+    /// Whether the machine has power, and so can reset the connections of a dead process.
     up: bool,
-    /// Nothing that arrives is read.
+    /// Whether the machine's processes have stopped reading from their streams.
     deaf: bool,
-    listeners: BTreeMap<String, Door>,
+    listeners: BTreeMap<String, ListenSocket>,
 }
 
-/// Somebody who listens.
-struct Door {
-    life: u64,
+/// A listening socket with its accept queue.
+struct ListenSocket {
+    pid: u64,
     waiting: VecDeque<u64>,
-    knock: Arc<Notify>,
+    on_connect: Arc<Notify>,
 }
 
 struct End {
     host: usize,
-    life: u64,
+    pid: u64,
     reading: bool,
     writing: bool,
 }
 
 #[derive(Default)]
 struct Pipe {
-    /// In order; the time is nanoseconds of the world.
+    /// Unread chunks in order, each with its arrival time in virtual nanoseconds.
     chunks: VecDeque<(u64, Bytes)>,
-    /// Sent and not yet known to be read.
+    /// Bytes sent and not yet acknowledged as read.
     in_flight: usize,
-    /// Read, and the news of it held up.
-    unsaid: usize,
+    /// Bytes that were read, but whose acknowledgement is held up by a cut reverse link.
+    unacked: usize,
     last_at: u64,
     fin_at: Option<u64>,
-    /// When the end that reads learns that the stream was reset; also the end that writes.
+    /// The time at which this pipe's reader and writer see a connection reset.
     reset_at: Option<u64>,
     readable: Arc<Notify>,
     writable: Arc<Notify>,
@@ -79,9 +78,9 @@ struct Pipe {
 struct Stream {
     ends: [End; 2],
     pipes: [Pipe; 2],
-    /// In a hole: nothing arrives any more and nobody is told.
+    /// Whether the stream is black-holed: nothing arrives, and neither end is notified.
     lost: bool,
-    /// One bit of what is read next arrives as another: which, is drawn from this.
+    /// If set, one bit of the next read is flipped. This random number selects the bit.
     garbled: Option<u64>,
 }
 
@@ -92,13 +91,13 @@ struct State {
     next_stream: u64,
     rng: Prng,
     window: usize,
-    calm: bool,
+    is_fault_free: bool,
 }
 
-/// All links and streams of one world.
+/// All links and streams of one cluster.
 pub struct Fabric {
     plan: Plan,
-    story: Arc<Story>,
+    recorder: Arc<Recorder>,
     wheel: Arc<Wheel>,
     state: Mutex<State>,
 }
@@ -126,7 +125,7 @@ impl State {
     fn is_open(&self, from: usize, to: usize) -> bool {
         self.cut(from, to).is_none()
     }
-    /// Any stream that both ends still use.
+    /// Uses the random number `draw` to pick a stream that is open at both ends.
     fn pick(&mut self, draw: u64) -> Option<&mut Stream> {
         let used = |s: &Stream| !s.lost && s.ends.iter().all(|e| e.reading && e.writing);
         let count = self.streams.values().filter(|s| used(s)).count() as u64;
@@ -136,14 +135,14 @@ impl State {
 }
 
 impl Fabric {
-    pub fn new(plan: &Plan, story: Arc<Story>) -> Arc<Fabric> {
+    pub fn new(plan: &Plan, recorder: Arc<Recorder>) -> Arc<Fabric> {
         let mut shape = plan.stream("streams-shape");
         let window = [4 << 10, 64 << 10, 1 << 20][shape.below(3) as usize];
         let hosts = plan.members;
         Arc::new(Fabric {
             plan: plan.clone(),
-            wheel: story.wheel.clone(),
-            story,
+            wheel: recorder.wheel.clone(),
+            recorder,
             state: Mutex::new(State {
                 hosts: (0..hosts).map(|_| Host { up: true, ..Host::default() }).collect(),
                 links: vec![Link::default(); hosts * hosts],
@@ -151,7 +150,7 @@ impl Fabric {
                 next_stream: 0,
                 rng: plan.stream("streams"),
                 window,
-                calm: false,
+                is_fault_free: false,
             }),
         })
     }
@@ -160,30 +159,30 @@ impl Fabric {
         lock(&self.state)
     }
 
-    /// Nanoseconds that something takes from one machine to another.
+    /// Returns a random one-way latency between two machines, in nanoseconds.
     fn delay(&self, state: &mut State, from: usize, to: usize) -> u64 {
         let delay = self.plan.delay;
         let mut us = delay.min_us + state.rng.below(2 * delay.mean_us);
         let tail = delay.tail_one_in > 0 && state.rng.chance(1, delay.tail_one_in);
-        if tail && !state.calm {
+        if tail && !state.is_fault_free {
             us += state.rng.below(delay.tail_us);
         }
         if state.links[state.at(from, to)].slow {
-            self.story.mattered(Fault::SlowLink);
+            self.recorder.mattered(Fault::SlowLink);
             us = us * 20 + 50_000;
         }
         us * 1_000
     }
 
-    /// From now on all is well, but for what has happened already.
+    /// Heals all links and disables tail latency. Streams that were already damaged stay damaged.
     pub fn heal_all(&self) {
-        self.state().calm = true;
+        self.state().is_fault_free = true;
         let hosts = self.plan.members;
         for from in 0..hosts {
             self.set_deaf(from, false);
             for to in 0..hosts {
                 self.set_slow(from, to, false);
-                self.mend(from, to);
+                self.heal_link(from, to);
             }
         }
     }
@@ -200,12 +199,12 @@ impl Fabric {
         state.links[at].cut = Some(why);
     }
 
-    /// Whether a client reaches the machine.
+    /// Returns whether the machine has power, so that clients can reach it.
     pub fn is_up(&self, host: usize) -> bool {
         self.state().hosts[host].up
     }
 
-    pub fn mend(&self, from: usize, to: usize) {
+    pub fn heal_link(&self, from: usize, to: usize) {
         let now = self.wheel.now();
         let mut state = self.state();
         let at = state.at(from, to);
@@ -218,7 +217,7 @@ impl Fabric {
                 let (source, sink) = (stream.ends[side].host, stream.ends[1 - side].host);
                 let pipe = &mut stream.pipes[side];
                 if (source, sink) == (from, to) {
-                    // What got lost is sent again, when its timer says so.
+                    // Lost data is retransmitted after a random timeout.
                     let again = now + 1_000 * rng.between(1_000, 400_000);
                     for (at, _) in &mut pipe.chunks {
                         *at = (*at).max(again);
@@ -229,14 +228,14 @@ impl Fabric {
                     pipe.last_at = pipe.last_at.max(again);
                     pipe.readable.notify_one();
                 } else if (source, sink) == (to, from) {
-                    pipe.in_flight -= std::mem::take(&mut pipe.unsaid);
+                    pipe.in_flight -= std::mem::take(&mut pipe.unacked);
                     pipe.writable.notify_one();
                 }
             }
         }
     }
 
-    /// The processes of this machine read nothing that arrives; windows fill.
+    /// Stops or resumes all reads on `host`. While reads are stopped, the senders' windows fill.
     pub fn set_deaf(&self, host: usize, deaf: bool) {
         let mut state = self.state();
         state.hosts[host].deaf = deaf;
@@ -249,17 +248,18 @@ impl Fabric {
         }
     }
 
-    /// A process is gone. Its machine says so to whoever is connected, unless it is off as well.
-    pub fn process_gone(&self, host: usize, life: u64, power: bool) {
+    /// Closes a dead process's listeners and streams. The peers get a FIN, unless the machine also
+    /// lost `power`.
+    pub fn process_gone(&self, host: usize, pid: u64, power: bool) {
         let now = self.wheel.now();
         let mut state = self.state();
         state.hosts[host].up = !power;
-        state.hosts[host].listeners.retain(|_, door| door.life != life);
+        state.hosts[host].listeners.retain(|_, socket| socket.pid != pid);
         let ids: Vec<u64> = state.streams.keys().copied().collect();
         for id in ids {
             for side in 0..2 {
                 let end = &state.streams[&id].ends[side];
-                if end.host != host || end.life != life || !(end.reading || end.writing) {
+                if end.host != host || end.pid != pid || !(end.reading || end.writing) {
                     continue;
                 }
                 let to = state.streams[&id].ends[1 - side].host;
@@ -268,7 +268,7 @@ impl Fabric {
                 stream.ends[side].reading = false;
                 stream.ends[side].writing = false;
                 if power {
-                    // What is on its way arrives; nothing says that no more will come.
+                    // Data in flight still arrives, but no FIN follows.
                     continue;
                 }
                 let pipe = &mut stream.pipes[side];
@@ -285,7 +285,8 @@ impl Fabric {
         self.state().hosts[host].up = true;
     }
 
-    /// Resets one stream, whatever is on its way. False if there is none.
+    /// Resets a random stream and discards its data in flight. Returns false if there is no open
+    /// stream.
     pub fn reset(&self, draw: u64) -> bool {
         let now = self.wheel.now();
         let mut state = self.state();
@@ -299,8 +300,8 @@ impl Fabric {
         true
     }
 
-    /// A bit of one stream changes on its way, as one in some millions does that no checksum of the
-    /// network has noticed. False if there is none.
+    /// Flips one bit in a random stream, like the rare corruption that network checksums miss.
+    /// Returns false if there is no open stream.
     pub fn garble(&self, draw: u64) -> bool {
         let mut state = self.state();
         let Some(stream) = state.pick(draw) else { return false };
@@ -308,8 +309,8 @@ impl Fabric {
         true
     }
 
-    /// Drops one stream into a hole. False if there is none.
-    pub fn lose(&self, draw: u64) -> bool {
+    /// Black-holes a random stream. Returns false if there is no open stream.
+    pub fn black_hole(&self, draw: u64) -> bool {
         let mut state = self.state();
         let Some(stream) = state.pick(draw) else { return false };
         stream.lost = true;
@@ -317,54 +318,54 @@ impl Fabric {
     }
 }
 
-/// What a look at a stream gives.
-enum Look<T> {
+/// The result of a non-blocking read or write.
+enum Attempt<T> {
     Done(io::Result<T>),
-    /// Nothing before then, unless the pipe's notification comes first.
+    /// Retry at this time in virtual nanoseconds, or earlier if the pipe is notified.
     Wait(u64),
 }
 
 impl Fabric {
-    fn try_read(&self, id: u64, side: usize, room: usize, buf: &mut BytesMut) -> Look<usize> {
+    fn try_read(&self, id: u64, side: usize, space: usize, buf: &mut BytesMut) -> Attempt<usize> {
         let now = self.wheel.now();
         let mut state = self.state();
         let Some(stream) = state.streams.get(&id) else {
-            return Look::Done(Err(error(io::ErrorKind::NotConnected)));
+            return Attempt::Done(Err(error(io::ErrorKind::NotConnected)));
         };
         let (source, sink) = (stream.ends[1 - side].host, stream.ends[side].host);
         if state.hosts[sink].deaf {
-            self.story.mattered(Fault::DeafPeer);
-            return Look::Wait(u64::MAX);
+            self.recorder.mattered(Fault::DeafPeer);
+            return Attempt::Wait(u64::MAX);
         }
         let held = state.cut(source, sink);
         if let Some(why) = held {
             if !stream.pipes[1 - side].chunks.is_empty() {
-                self.story.mattered(why);
+                self.recorder.mattered(why);
             }
-            return Look::Wait(u64::MAX);
+            return Attempt::Wait(u64::MAX);
         }
         let lost = stream.lost;
         let back = state.is_open(sink, source);
         let split = state.rng.chance(1, 4).then(|| 1 + state.rng.below(64) as usize);
-        let stream = state.streams.get_mut(&id).expect("just looked");
+        let stream = state.streams.get_mut(&id).expect("checked above");
         let pipe = &mut stream.pipes[1 - side];
         if lost {
             if !pipe.chunks.is_empty() {
-                self.story.mattered(Fault::HalfOpen);
+                self.recorder.mattered(Fault::HalfOpen);
             }
-            return Look::Wait(u64::MAX);
+            return Attempt::Wait(u64::MAX);
         }
         if let Some(at) = pipe.reset_at
             && at <= now
         {
-            return Look::Done(Err(error(io::ErrorKind::ConnectionReset)));
+            return Attempt::Done(Err(error(io::ErrorKind::ConnectionReset)));
         }
         if let Some((at, chunk)) = pipe.chunks.front_mut() {
             if *at > now {
-                return Look::Wait(*at);
+                return Attempt::Wait(*at);
             }
-            // A read may end anywhere.
-            let take = chunk.len().min(room).min(split.unwrap_or(usize::MAX));
+            // Like TCP, sometimes return a short read.
+            let take = chunk.len().min(space).min(split.unwrap_or(usize::MAX));
             let mut bytes = chunk.split_to(take);
             if chunk.is_empty() {
                 pipe.chunks.pop_front();
@@ -373,74 +374,74 @@ impl Fabric {
                 let mut changed = BytesMut::from(&bytes[..]);
                 changed[(draw >> 3) as usize % take] ^= 1 << (draw & 7);
                 bytes = changed.freeze();
-                self.story.mattered(Fault::Garbled);
+                self.recorder.mattered(Fault::Garbled);
             }
             buf.extend_from_slice(&bytes);
             if back {
                 pipe.in_flight -= take;
                 pipe.writable.notify_one();
             } else {
-                pipe.unsaid += take;
+                pipe.unacked += take;
             }
-            self.story.event(0xa1, id << 1 | side as u64, &bytes);
-            return Look::Done(Ok(take));
+            self.recorder.event(0xa1, id << 1 | side as u64, &bytes);
+            return Attempt::Done(Ok(take));
         }
         match pipe.fin_at {
-            Some(at) if at <= now => Look::Done(Ok(0)),
-            Some(at) => Look::Wait(at.min(pipe.reset_at.unwrap_or(u64::MAX))),
-            None => Look::Wait(pipe.reset_at.unwrap_or(u64::MAX)),
+            Some(at) if at <= now => Attempt::Done(Ok(0)),
+            Some(at) => Attempt::Wait(at.min(pipe.reset_at.unwrap_or(u64::MAX))),
+            None => Attempt::Wait(pipe.reset_at.unwrap_or(u64::MAX)),
         }
     }
 
-    fn try_write(&self, id: u64, side: usize, bytes: &mut Bytes) -> Look<()> {
+    fn try_write(&self, id: u64, side: usize, bytes: &mut Bytes) -> Attempt<()> {
         let now = self.wheel.now();
         let mut state = self.state();
         let Some(stream) = state.streams.get(&id) else {
-            return Look::Done(Err(error(io::ErrorKind::NotConnected)));
+            return Attempt::Done(Err(error(io::ErrorKind::NotConnected)));
         };
         let (source, sink) = (stream.ends[side].host, stream.ends[1 - side].host);
-        // Nobody there any more: the machine says so as soon as something comes.
+        // If the peer no longer reads, its machine answers any data with a reset.
         let refused = !stream.ends[1 - side].reading
             && state.hosts[sink].up
             && state.is_open(source, sink)
             && state.is_open(sink, source)
             && !stream.lost;
-        let there_and_back =
+        let round_trip =
             self.delay(&mut state, source, sink) + self.delay(&mut state, sink, source);
         let window = state.window;
         let delay = self.delay(&mut state, source, sink);
-        let stream = state.streams.get_mut(&id).expect("just looked");
+        let stream = state.streams.get_mut(&id).expect("checked above");
         let pipe = &mut stream.pipes[side];
         if pipe.reset_at.is_some_and(|at| at <= now) {
-            return Look::Done(Err(error(io::ErrorKind::ConnectionReset)));
+            return Attempt::Done(Err(error(io::ErrorKind::ConnectionReset)));
         }
         if refused && pipe.reset_at.is_none() {
-            let at = now + there_and_back;
+            let at = now + round_trip;
             pipe.reset_at = Some(at);
             stream.pipes[1 - side].reset_at = Some(at);
             stream.pipes[1 - side].readable.notify_one();
             stream.pipes[1 - side].writable.notify_one();
         }
         let pipe = &mut stream.pipes[side];
-        let room = window.saturating_sub(pipe.in_flight).min(bytes.len());
-        if room > 0 {
+        let space = window.saturating_sub(pipe.in_flight).min(bytes.len());
+        if space > 0 {
             let at = pipe.last_at.max(now + delay);
             pipe.last_at = at;
-            pipe.in_flight += room;
-            pipe.chunks.push_back((at, bytes.split_to(room)));
+            pipe.in_flight += space;
+            pipe.chunks.push_back((at, bytes.split_to(space)));
             pipe.readable.notify_one();
         }
         if bytes.is_empty() {
-            Look::Done(Ok(()))
+            Attempt::Done(Ok(()))
         } else {
-            Look::Wait(pipe.reset_at.unwrap_or(u64::MAX))
+            Attempt::Wait(pipe.reset_at.unwrap_or(u64::MAX))
         }
     }
 
-    /// One direction is not used any more by this end.
-    fn let_go(&self, id: u64, side: usize, life: &Life, writer: bool) {
-        if life.is_over() {
-            // `process_gone` has said all there is to say.
+    /// Closes the write half (if `writer`) or the read half of one end of a stream.
+    fn close_half(&self, id: u64, side: usize, sim_process: &SimProcess, writer: bool) {
+        if sim_process.is_dead() {
+            // `process_gone` has already closed this process's streams.
             return;
         }
         let now = self.wheel.now();
@@ -448,7 +449,7 @@ impl Fabric {
         let Some(stream) = state.streams.get(&id) else { return };
         let (host, to) = (stream.ends[side].host, stream.ends[1 - side].host);
         let delay = self.delay(&mut state, host, to);
-        let stream = state.streams.get_mut(&id).expect("just looked");
+        let stream = state.streams.get_mut(&id).expect("checked above");
         if writer {
             stream.ends[side].writing = false;
             let pipe = &mut stream.pipes[side];
@@ -457,7 +458,7 @@ impl Fabric {
             pipe.readable.notify_one();
         } else {
             stream.ends[side].reading = false;
-            // A writer that waits for room must look again: its next byte is refused.
+            // Wake a writer that is blocked on the window, so that its next write is refused.
             stream.pipes[1 - side].writable.notify_one();
         }
         if stream.ends.iter().all(|end| !end.reading && !end.writing) {
@@ -465,7 +466,7 @@ impl Fabric {
         }
     }
 
-    fn notices(&self, id: u64, pipe: usize) -> (Arc<Notify>, Arc<Notify>) {
+    fn notifiers(&self, id: u64, pipe: usize) -> (Arc<Notify>, Arc<Notify>) {
         let state = self.state();
         state.streams.get(&id).map_or_else(Default::default, |stream| {
             let pipe = &stream.pipes[pipe];
@@ -474,43 +475,43 @@ impl Fabric {
     }
 }
 
-/// One process' way to the network.
+/// One process's interface to the network.
 pub struct SimNet {
     fabric: Arc<Fabric>,
-    life: Arc<Life>,
+    sim_process: Arc<SimProcess>,
 }
 
 impl SimNet {
-    pub fn new(fabric: Arc<Fabric>, life: Arc<Life>) -> SimNet {
-        SimNet { fabric, life }
+    pub fn new(fabric: Arc<Fabric>, sim_process: Arc<SimProcess>) -> SimNet {
+        SimNet { fabric, sim_process }
     }
 }
 
 impl Net for SimNet {
     fn listen(&self, addr: String) -> BoxFuture<io::Result<Box<dyn Listener>>> {
-        let (fabric, life) = (self.fabric.clone(), self.life.clone());
+        let (fabric, sim_process) = (self.fabric.clone(), self.sim_process.clone());
         Box::pin(async move {
-            let knock = Arc::new(Notify::new());
+            let on_connect = Arc::new(Notify::new());
             let mut state = fabric.state();
-            let doors = &mut state.hosts[life.host].listeners;
-            if life.is_over() || doors.contains_key(&addr) {
+            let sockets = &mut state.hosts[sim_process.host].listeners;
+            if sim_process.is_dead() || sockets.contains_key(&addr) {
                 return Err(error(io::ErrorKind::AddrInUse));
             }
-            let door = Door { life: life.number, waiting: VecDeque::new(), knock: knock.clone() };
-            doors.insert(addr.clone(), door);
+            let socket = ListenSocket { pid: sim_process.number, waiting: VecDeque::new(), on_connect: on_connect.clone() };
+            sockets.insert(addr.clone(), socket);
             drop(state);
-            Ok(Box::new(SimListener { fabric, life, addr, knock }) as Box<dyn Listener>)
+            Ok(Box::new(SimListener { fabric, sim_process, addr, on_connect }) as Box<dyn Listener>)
         })
     }
 
     fn dial(&self, addr: String) -> BoxFuture<io::Result<Connection>> {
-        let (fabric, life) = (self.fabric.clone(), self.life.clone());
-        Box::pin(async move { dial(fabric, life, addr).await })
+        let (fabric, sim_process) = (self.fabric.clone(), self.sim_process.clone());
+        Box::pin(async move { dial(fabric, sim_process, addr).await })
     }
 }
 
-async fn dial(fabric: Arc<Fabric>, life: Arc<Life>, addr: String) -> io::Result<Connection> {
-    let from = life.host;
+async fn dial(fabric: Arc<Fabric>, sim_process: Arc<SimProcess>, addr: String) -> io::Result<Connection> {
+    let from = sim_process.host;
     let Some(to) = host_of(&addr).filter(|host| *host < fabric.plan.members) else {
         return Err(error(io::ErrorKind::AddrNotAvailable));
     };
@@ -527,13 +528,13 @@ async fn dial(fabric: Arc<Fabric>, life: Arc<Life>, addr: String) -> io::Result<
                 (true, true) => {
                     state.next_stream += 1;
                     let id = state.next_stream;
-                    let door = state.hosts[to].listeners.get_mut(&addr).expect("just looked");
-                    door.waiting.push_back(id);
-                    door.knock.notify_one();
-                    let their_life = door.life;
-                    let end = |host, life| End { host, life, reading: true, writing: true };
+                    let socket = state.hosts[to].listeners.get_mut(&addr).expect("checked above");
+                    socket.waiting.push_back(id);
+                    socket.on_connect.notify_one();
+                    let their_pid = socket.pid;
+                    let end = |host, pid| End { host, pid, reading: true, writing: true };
                     let stream = Stream {
-                        ends: [end(from, life.number), end(to, their_life)],
+                        ends: [end(from, sim_process.number), end(to, their_pid)],
                         pipes: [Pipe::default(), Pipe::default()],
                         lost: false,
                         garbled: None,
@@ -544,10 +545,11 @@ async fn dial(fabric: Arc<Fabric>, life: Arc<Life>, addr: String) -> io::Result<
             }
         };
         match outcome {
-            None => fabric.wheel.sleep_us(SYN_AGAIN_US).await,
+            None => fabric.wheel.sleep_us(SYN_RETRY_US).await,
             Some((back, id)) => {
-                // Made before the wait: a dialer that gives up meanwhile closes it.
-                let connection = id.map(|id| connection(&fabric, &life, id, 0, addr.clone()));
+                // Create the connection before sleeping, so that it is closed if the dial is
+                // cancelled.
+                let connection = id.map(|id| connection(&fabric, &sim_process, id, 0, addr.clone()));
                 fabric.wheel.sleep_until(fabric.wheel.now() + back).await;
                 return connection.ok_or_else(|| error(io::ErrorKind::ConnectionRefused));
             }
@@ -557,9 +559,9 @@ async fn dial(fabric: Arc<Fabric>, life: Arc<Life>, addr: String) -> io::Result<
 
 struct SimListener {
     fabric: Arc<Fabric>,
-    life: Arc<Life>,
+    sim_process: Arc<SimProcess>,
     addr: String,
-    knock: Arc<Notify>,
+    on_connect: Arc<Notify>,
 }
 
 impl Listener for SimListener {
@@ -572,21 +574,21 @@ impl Listener for SimListener {
             loop {
                 let next = {
                     let mut state = self.fabric.state();
-                    let door = state.hosts[self.life.host].listeners.get_mut(&self.addr);
-                    door.filter(|door| door.life == self.life.number)
-                        .and_then(|door| door.waiting.pop_front())
+                    let socket = state.hosts[self.sim_process.host].listeners.get_mut(&self.addr);
+                    socket.filter(|socket| socket.pid == self.sim_process.number)
+                        .and_then(|socket| socket.waiting.pop_front())
                 };
                 if let Some(id) = next {
                     let from = {
                         let state = self.fabric.state();
                         state.streams.get(&id).map(|stream| stream.ends[0].host)
                     };
-                    // Gone again before it was taken.
+                    // The stream was closed before it was accepted.
                     let Some(from) = from else { continue };
                     let peer = format!("10.0.0.{}:{}", from + 1, 40_000 + id % 20_000);
-                    return Ok(connection(&self.fabric, &self.life, id, 1, peer));
+                    return Ok(connection(&self.fabric, &self.sim_process, id, 1, peer));
                 }
-                self.knock.notified().await;
+                self.on_connect.notified().await;
             }
         })
     }
@@ -594,36 +596,36 @@ impl Listener for SimListener {
 
 impl Drop for SimListener {
     fn drop(&mut self) {
-        if self.life.is_over() {
+        if self.sim_process.is_dead() {
             return;
         }
-        let door = self.fabric.state().hosts[self.life.host].listeners.remove(&self.addr);
-        for id in door.into_iter().flat_map(|door| door.waiting) {
-            self.fabric.let_go(id, 1, &self.life, true);
-            self.fabric.let_go(id, 1, &self.life, false);
+        let socket = self.fabric.state().hosts[self.sim_process.host].listeners.remove(&self.addr);
+        for id in socket.into_iter().flat_map(|socket| socket.waiting) {
+            self.fabric.close_half(id, 1, &self.sim_process, true);
+            self.fabric.close_half(id, 1, &self.sim_process, false);
         }
     }
 }
 
 fn connection(
     fabric: &Arc<Fabric>,
-    life: &Arc<Life>,
+    sim_process: &Arc<SimProcess>,
     id: u64,
     side: usize,
     peer: String,
 ) -> Connection {
     let half = |pipe, writer| {
-        let (readable, writable) = fabric.notices(id, pipe);
+        let (readable, writable) = fabric.notifiers(id, pipe);
         let wake = if writer { writable } else { readable };
-        Half { fabric: fabric.clone(), life: life.clone(), id, side, wake, writer }
+        Half { fabric: fabric.clone(), sim_process: sim_process.clone(), id, side, wake, writer }
     };
     Connection { peer, reader: Box::new(half(1 - side, false)), writer: Box::new(half(side, true)) }
 }
 
-/// Half of one end of a stream.
+/// The read half or write half of one end of a stream.
 struct Half {
     fabric: Arc<Fabric>,
-    life: Arc<Life>,
+    sim_process: Arc<SimProcess>,
     id: u64,
     side: usize,
     wake: Arc<Notify>,
@@ -637,10 +639,10 @@ impl ReadHalf for Half {
                 buf.reserve(READ_BYTES_MIN);
             }
             loop {
-                let room = buf.capacity() - buf.len();
-                match self.fabric.try_read(self.id, self.side, room, buf) {
-                    Look::Done(done) => return done,
-                    Look::Wait(at) => wait(&self.fabric, &self.wake, at).await,
+                let space = buf.capacity() - buf.len();
+                match self.fabric.try_read(self.id, self.side, space, buf) {
+                    Attempt::Done(done) => return done,
+                    Attempt::Wait(at) => wait(&self.fabric, &self.wake, at).await,
                 }
             }
         })
@@ -652,15 +654,15 @@ impl WriteHalf for Half {
         Box::pin(async move {
             loop {
                 match self.fabric.try_write(self.id, self.side, &mut bytes) {
-                    Look::Done(done) => return done,
-                    Look::Wait(at) => wait(&self.fabric, &self.wake, at).await,
+                    Attempt::Done(done) => return done,
+                    Attempt::Wait(at) => wait(&self.fabric, &self.wake, at).await,
                 }
             }
         })
     }
 
     fn shutdown(&mut self) -> BoxFutureRef<'_, io::Result<()>> {
-        self.fabric.let_go(self.id, self.side, &self.life, true);
+        self.fabric.close_half(self.id, self.side, &self.sim_process, true);
         Box::pin(async { Ok(()) })
     }
 }
@@ -675,6 +677,6 @@ async fn wait(fabric: &Fabric, wake: &Notify, at: u64) {
 
 impl Drop for Half {
     fn drop(&mut self) {
-        self.fabric.let_go(self.id, self.side, &self.life, self.writer);
+        self.fabric.close_half(self.id, self.side, &self.sim_process, self.writer);
     }
 }

@@ -1,11 +1,11 @@
-//! Waiting for the first of two things, looking at them in the order they are given.
+//! A biased select over two futures, which always polls the first one first.
 
 use quorate::io::select::{Either, Select};
 use std::convert::Infallible;
 use std::future::{Future, pending};
 use std::pin::pin;
 
-/// What the first of two that is ready gives.
+/// The output of whichever future finished first.
 pub enum First<A, B> {
     A(A),
     B(B),

@@ -1,10 +1,10 @@
-//! A client's line to one member: gRPC requests handed to its services as to any tower service.
+//! A client's channel to one member, which passes gRPC requests to the member's tower services.
 //!
-//! The service's work runs in the member's process, as the server's connection task would: a
-//! killed member drops it, a paused one lets it wait, and a client that has gone cancels it. Every
-//! message is encoded and decoded as on the wire; what is missing is HTTP/2's framing.
+//! The service runs in the member's process, as the server's connection task would. Killing the
+//! member drops the request, pausing the member delays it, and a client that goes away cancels it.
+//! Every message is encoded and decoded as on the wire; only the HTTP/2 framing is missing.
 
-use super::process::Life;
+use super::process::SimProcess;
 use super::race::{First, race};
 use super::world::World;
 use bytes::Bytes;
@@ -23,10 +23,11 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 use tonic::codegen::{BoxFuture, Service, http};
 
-/// Messages of one answer on their way; beyond it the member waits for the client to read.
+/// Maximum number of buffered frames per response. Beyond it, the member waits for the client to
+/// read.
 const PARTS_MAX: usize = 4;
 
-/// Nobody answers, or not any more.
+/// The transport error for a member that is down, or that dies during the request.
 #[derive(Clone, Copy, Debug)]
 pub struct Lost;
 
@@ -38,33 +39,33 @@ impl fmt::Display for Lost {
 
 impl std::error::Error for Lost {}
 
-/// See the module's documentation.
+/// A gRPC channel to one machine, for use with tonic's generated clients.
 #[derive(Clone)]
-pub struct Line {
+pub struct Channel {
     world: Arc<World>,
     host: usize,
-    /// `None` delivers at once.
+    /// Generator for network delays. `None` delivers immediately.
     delays: Option<Arc<Mutex<Prng>>>,
-    /// Sent with every request.
+    /// Headers added to every request.
     metadata: http::HeaderMap,
     is_relayed: bool,
 }
 
-impl Line {
-    pub fn new(world: Arc<World>, host: usize, delays: Arc<Mutex<Prng>>) -> Line {
-        Line { delays: Some(delays), ..Line::without_delay(world, host) }
+impl Channel {
+    pub fn new(world: Arc<World>, host: usize, delays: Arc<Mutex<Prng>>) -> Channel {
+        Channel { delays: Some(delays), ..Channel::without_delay(world, host) }
     }
 
-    pub fn without_delay(world: Arc<World>, host: usize) -> Line {
-        Line { world, host, delays: None, metadata: http::HeaderMap::new(), is_relayed: false }
+    pub fn without_delay(world: Arc<World>, host: usize) -> Channel {
+        Channel { world, host, delays: None, metadata: http::HeaderMap::new(), is_relayed: false }
     }
 
-    pub fn within(mut self, keyspace: &str) -> Line {
+    pub fn within(mut self, keyspace: &str) -> Channel {
         self.metadata.insert(KEYSPACE_HEADER, keyspace.parse().expect("a name is ASCII"));
         self
     }
 
-    pub fn with_token(mut self, token: Option<String>) -> Line {
+    pub fn with_token(mut self, token: Option<String>) -> Channel {
         if let Some(token) = token {
             self.metadata.insert("token", token.parse().expect("a token is ASCII"));
         }
@@ -76,10 +77,10 @@ impl Line {
     }
 }
 
-impl Service<http::Request<tonic::body::Body>> for Line {
-    type Response = http::Response<Piped>;
+impl Service<http::Request<tonic::body::Body>> for Channel {
+    type Response = http::Response<ResponseBody>;
     type Error = Lost;
-    type Future = BoxFuture<http::Response<Piped>, Lost>;
+    type Future = BoxFuture<http::Response<ResponseBody>, Lost>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Lost>> {
         Poll::Ready(Ok(()))
@@ -92,18 +93,19 @@ impl Service<http::Request<tonic::body::Body>> for Line {
         let (world, host) = (self.world.clone(), self.host);
         Box::pin(async move {
             world.sleep_us(there).await;
-            let Some((front, life)) = world.front(host) else { return Err(Lost) };
+            let Some((front, sim_process)) = world.front(host) else { return Err(Lost) };
             let (head, headed) = oneshot::channel();
             let (parts, piped) = mpsc::channel(PARTS_MAX);
-            serve(&life, front, request, via, head, parts);
+            serve(&sim_process, front, request, via, head, parts);
             let answer = headed.await.map_err(|_| Lost)?;
             world.sleep_us(back).await;
-            Ok(answer.map(|()| Piped { parts: piped, is_over: false }))
+            Ok(answer.map(|()| ResponseBody { parts: piped, is_finished: false }))
         })
     }
 }
 
-/// What one member relays to another: a line that can be used while their own streams stand.
+/// The channel over which one member relays requests to another. It is usable while their peer
+/// connection is up.
 #[derive(Clone)]
 pub struct Tunnel {
     pub world: Weak<World>,
@@ -112,9 +114,9 @@ pub struct Tunnel {
 }
 
 impl Service<http::Request<tonic::body::Body>> for Tunnel {
-    type Response = http::Response<Piped>;
+    type Response = http::Response<ResponseBody>;
     type Error = Lost;
-    type Future = BoxFuture<http::Response<Piped>, Lost>;
+    type Future = BoxFuture<http::Response<ResponseBody>, Lost>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Lost>> {
         Poll::Ready(self.from.reaches(self.to).then_some(()).ok_or(Lost))
@@ -122,14 +124,14 @@ impl Service<http::Request<tonic::body::Body>> for Tunnel {
 
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
         let delays = Arc::new(Mutex::new(Prng::new(self.from.random_id() as u64)));
-        let line = self.world.upgrade().and_then(|world| {
+        let channel = self.world.upgrade().and_then(|world| {
             let is_it = |host: &usize| {
                 world.front(*host).is_some_and(|it| it.0.node().member_id() == self.to)
             };
             let host = world.hosts().find(is_it)?;
-            Some(Line { is_relayed: true, ..Line::new(world, host, delays) })
+            Some(Channel { is_relayed: true, ..Channel::new(world, host, delays) })
         });
-        Box::pin(async { line.ok_or(Lost)?.call(request).await })
+        Box::pin(async { channel.ok_or(Lost)?.call(request).await })
     }
 }
 
@@ -140,14 +142,14 @@ enum Part {
 }
 
 fn serve(
-    life: &Arc<Life>,
+    sim_process: &Arc<SimProcess>,
     front: quorate::api::front::Front,
     request: http::Request<tonic::body::Body>,
     via: Via,
     mut head: oneshot::Sender<http::Response<()>>,
     parts: mpsc::Sender<Part>,
 ) {
-    life.spawn(async move {
+    sim_process.spawn(async move {
         let response = match race(head.closed(), front.answer(request, &via)).await {
             First::A(()) => return,
             First::B(response) => response,
@@ -173,13 +175,13 @@ fn serve(
     });
 }
 
-/// An answer's body at the client.
-pub struct Piped {
+/// The client's side of a response body.
+pub struct ResponseBody {
     parts: mpsc::Receiver<Part>,
-    is_over: bool,
+    is_finished: bool,
 }
 
-impl Body for Piped {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -187,7 +189,7 @@ impl Body for Piped {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(None);
         }
         let part = std::task::ready!(self.parts.poll_recv(cx));
@@ -197,7 +199,7 @@ impl Body for Piped {
             Some(Part::End) => None,
             None => Some(Err(Status::unknown("connection lost"))),
         };
-        self.is_over = true;
+        self.is_finished = true;
         Poll::Ready(frame)
     }
 }

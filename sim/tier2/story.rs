@@ -1,40 +1,41 @@
-//! What happens in one seed, as everything in it can tell: the trace, the fault counters, and the
-//! first rule that was broken.
+//! The record of one run, shared by all of its tasks: the trace, the fault counters and the first
+//! violation.
 
 use super::clock::Wheel;
 use crate::faults::{Counters, Fault};
 use crate::safety::{Checked, Violation};
-use crate::trace::{NOTHING_YET, fold, hash_bytes};
+use crate::trace::{EMPTY_HASH, fold, hash_bytes};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-/// One thread plays a seed, so a lock is never waited for; a panic elsewhere ends the seed anyway.
+/// A seed runs on one thread, so its locks are never contended. Poisoning is ignored, because a
+/// panic ends the seed anyway.
 pub use crate::run::lock;
 
-/// Lines kept for a failure's report.
+/// Maximum number of lines kept for a failure report.
 const LINES_MAX: usize = 8_000;
 
-/// The history as a number and, if somebody will look, as lines. (Tier 1's own trace draws
-/// pictures of what it knows from inside, and stays on one thread.)
+/// The trace hash and, in verbose runs, the text lines. The `members` tier's `Trace` does not fit
+/// here, because it draws timelines from internal state and is not `Send`.
 struct Trace {
     hash: u64,
     events: u64,
     lines: Option<VecDeque<String>>,
 }
 
-pub struct Story {
+pub struct Recorder {
     pub wheel: Arc<Wheel>,
     trace: Mutex<Trace>,
     counters: Mutex<Counters>,
     broken: Mutex<Option<Violation>>,
 }
 
-impl Story {
-    pub fn new(wheel: Arc<Wheel>, verbose: bool) -> Arc<Story> {
-        Arc::new(Story {
+impl Recorder {
+    pub fn new(wheel: Arc<Wheel>, verbose: bool) -> Arc<Recorder> {
+        Arc::new(Recorder {
             wheel,
             trace: Mutex::new(Trace {
-                hash: NOTHING_YET,
+                hash: EMPTY_HASH,
                 events: 0,
                 lines: verbose.then(VecDeque::new),
             }),
@@ -47,7 +48,7 @@ impl Story {
         self.wheel.now_us()
     }
 
-    /// Folds an event into the trace: its time, its kind, who, and what.
+    /// Mixes an event into the trace hash: its time, kind, actor and payload.
     pub fn event(&self, kind: u64, who: u64, what: &[u8]) {
         let mut trace = lock(&self.trace);
         trace.events += 1;
@@ -72,7 +73,7 @@ impl Story {
         lock(&self.counters).mattered(fault);
     }
 
-    /// Keeps the first violation; the world ends soon after.
+    /// Records the first violation. The run ends soon afterward.
     pub fn check(&self, checked: Checked) {
         if let Err(violation) = checked {
             self.note(|| format!("violated [{}]: {}", violation.rule, violation.detail));

@@ -1,12 +1,13 @@
-//! Tenants: each has keyspaces of its own, and takes them through their lives by the RPCs that an operator has. It
-//! writes, moves, limits, suspends, clones at a revision, lets users count, and deletes, while the faults go on.
+//! Tenants, which take their own keyspaces through the whole life cycle using the administrative
+//! RPCs. While faults are injected, a tenant writes, moves replicas, sets limits, suspends, clones
+//! at a revision, enables auth and deletes.
 //!
-//! Nothing here looks into a member. A tenant is the only writer of its keyspace, and each write names the one before
-//! it, so it takes effect once however often it is sent: what every revision holds is known beforehand. All tenants
-//! have the same keys, the same user and the same password.
+//! The checks use only the public API. A tenant is the only writer of its keyspace, and each write
+//! is conditional on the previous one. Writes are therefore idempotent, and the content of every
+//! revision is known in advance. All tenants use the same keys, user and password.
 
 use super::race::{First, race};
-use super::rpc::Line;
+use super::rpc::Channel;
 use super::story::lock;
 use super::world::World;
 use crate::faults::Fault;
@@ -35,51 +36,52 @@ use tonic::codegen::BoxFuture;
 use tonic::{Status, Streaming};
 
 pub const TENANTS: u64 = 2;
-/// Its version is the number of writes.
+/// The key whose version is the number of writes.
 const COUNT: &str = "count";
 const KEYS: usize = 4;
 const ROOT: &str = "root";
-/// What a flood is held to, by a limit on requests or on their bytes.
+/// The rate that a flood is limited to, by a limit on either requests or bytes.
 const REQUESTS_PER_SECOND: u64 = 20;
-/// No tenant has it: to delete it costs its bytes and changes nothing.
+/// A key that never exists. Deleting it counts against the byte limit and changes nothing.
 const LONG_KEY: &[u8] = &[b'k'; 1_000];
 
-/// Key, value and the revision that wrote it.
+/// A key, its value and its mod revision.
 type Row = (Bytes, Bytes, i64);
 
 pub struct Tenant {
     world: Arc<World>,
     rng: Arc<Mutex<Prng>>,
-    /// Of its keyspace; none is used twice.
+    /// Name of the tenant's current keyspace. Names are never reused.
     name: String,
-    /// The value of each write: the first made revision 2.
+    /// The value of each write. The first write created revision 2.
     writes: Vec<Bytes>,
-    has_users: bool,
-    /// 0 is on every member; else the others relay for it.
+    has_auth: bool,
+    /// The replica count, where 0 means every member. Members without a replica relay requests.
     copies: u64,
 }
 
 impl Tenant {
-    /// To its end, which it comes to only where the cluster serves.
-    pub async fn live(world: Arc<World>, number: u64) -> Result<Tenant, Violation> {
+    /// Runs a tenant's whole scenario. It retries forever, so it finishes only if the cluster
+    /// serves requests.
+    pub async fn run(world: Arc<World>, number: u64) -> Result<Tenant, Violation> {
         let rng = Arc::new(Mutex::new(world.plan.stream(&format!("tenant-{number}"))));
         let name = format!("tenant-{number}");
         let copies = [0, 0, 1, 2, 3][lock(&rng).below(5) as usize];
-        let mut tenant = Tenant { copies, world, rng, name, writes: Vec::new(), has_users: false };
+        let mut tenant = Tenant { copies, world, rng, name, writes: Vec::new(), has_auth: false };
         tenant.create(false).await;
         for generation in 0..3 {
             for _ in 0..2 + tenant.draw(6) {
                 tenant.write().await?;
-                // Long enough, now and then, for the keyspace to rest.
+                // Some pauses are long enough for the keyspace to quiesce.
                 let pause_us = tenant.draw(tenant.world.plan.chaos_us / 8) >> tenant.draw(6);
                 tenant.world.sleep_us(pause_us).await;
             }
-            tenant.move_on().await;
-            tenant.look().await?;
+            tenant.move_replicas().await;
+            tenant.check_content().await?;
             if generation == 1 && tenant.draw(2) == 0 {
-                tenant.let_users_count().await;
+                tenant.enable_auth().await;
             }
-            tenant.go_on_in_a_clone().await?;
+            tenant.switch_to_clone().await?;
         }
         Ok(tenant)
     }
@@ -88,87 +90,87 @@ impl Tenant {
         lock(&self.rng).below(below)
     }
 
-    fn any_line(&self) -> Line {
+    fn any_channel(&self) -> Channel {
         let host = self.draw(self.world.plan.members as u64) as usize;
-        Line::new(self.world.clone(), host, self.rng.clone())
+        Channel::new(self.world.clone(), host, self.rng.clone())
     }
 
-    /// Asks one member after the other until one answers.
-    async fn insist<T>(&self, what: &str, ask: impl Fn(Line) -> BoxFuture<T, Status>) -> T {
+    /// Sends a request to random members until one attempt succeeds.
+    async fn retry<T>(&self, what: &str, send: impl Fn(Channel) -> BoxFuture<T, Status>) -> T {
         loop {
-            let told = self.once(ask(self.any_line())).await;
-            self.world.story.event(0xd0, u64::from(told.is_ok()), what.as_bytes());
-            self.world.story.note(|| format!("{} {what}: {:?}", self.name, told.as_ref().err()));
-            match told {
-                Ok(told) => return told,
+            let response = self.once(send(self.any_channel())).await;
+            self.world.recorder.event(0xd0, u64::from(response.is_ok()), what.as_bytes());
+            self.world.recorder.note(|| format!("{} {what}: {:?}", self.name, response.as_ref().err()));
+            match response {
+                Ok(response) => return response,
                 Err(_) => self.world.sleep_us(self.world.plan.tick_us).await,
             }
         }
     }
 
-    /// The same inside the keyspace, signed in where users count.
-    async fn inside<R: Clone + Send + 'static, T: 'static>(
+    /// Like `retry`, but inside the tenant's keyspace, and with a token if auth is enabled.
+    async fn retry_in_keyspace<R: Clone + Send + 'static, T: 'static>(
         &self,
         what: &str,
         request: R,
-        ask: fn(Line, R) -> BoxFuture<T, Status>,
+        send: fn(Channel, R) -> BoxFuture<T, Status>,
     ) -> T {
-        self.insist(what, |line| {
-            let (line, request, has_users) =
-                (line.within(&self.name), request.clone(), self.has_users);
+        self.retry(what, |channel| {
+            let (channel, request, has_auth) =
+                (channel.within(&self.name), request.clone(), self.has_auth);
             Box::pin(async move {
-                let token = if has_users { Some(sign_in(line.clone()).await?) } else { None };
-                ask(line.with_token(token), request).await
+                let token = if has_auth { Some(authenticate(channel.clone()).await?) } else { None };
+                send(channel.with_token(token), request).await
             })
         })
         .await
     }
 
-    async fn once<T>(&self, asked: BoxFuture<T, Status>) -> Result<T, Status> {
-        match race(asked, self.world.sleep_us(SECOND + self.world.plan.election_us())).await {
-            First::A(told) => told,
+    async fn once<T>(&self, request: BoxFuture<T, Status>) -> Result<T, Status> {
+        match race(request, self.world.sleep_us(SECOND + self.world.plan.election_us())).await {
+            First::A(response) => response,
             First::B(()) => Err(Status::deadline_exceeded("given up")),
         }
     }
 
     async fn create(&self, to_load: bool) -> own::Keyspace {
-        self.world.story.fired(Fault::GroupCreate);
+        self.world.recorder.fired(Fault::GroupCreate);
         let (name, copies, load_id) = (self.name.clone(), self.copies, self.revision() as u64);
         let create = own::KeyspaceCreateRequest { name, to_load, load_id, copies, quota_bytes: 0 };
-        let ask = |line| -> BoxFuture<_, Status> {
+        let send = |channel| -> BoxFuture<_, Status> {
             let create = create.clone();
-            Box::pin(async { KeyspacesClient::new(line).create(create).await })
+            Box::pin(async { KeyspacesClient::new(channel).create(create).await })
         };
-        self.insist("is created", ask).await.into_inner()
+        self.retry("is created", send).await.into_inner()
     }
 
-    /// Whether it was there.
+    /// Deletes a keyspace, and returns whether it existed.
     async fn delete(&self, delete: own::KeyspaceDeleteRequest) -> bool {
         let delete = own::KeyspaceDeleteRequest { now: self.draw(2) == 0, ..delete };
-        let ask = |line| -> BoxFuture<_, Status> {
+        let send = |channel| -> BoxFuture<_, Status> {
             let delete = delete.clone();
-            Box::pin(async { KeyspacesClient::new(line).delete(delete).await })
+            Box::pin(async { KeyspacesClient::new(channel).delete(delete).await })
         };
-        self.insist("deletes", ask).await.into_inner().was_there
+        self.retry("deletes", send).await.into_inner().was_there
     }
 
     async fn change(&self, change: own::KeyspaceChangeRequest) {
-        self.insist("is changed", |line| {
+        self.retry("is changed", |channel| {
             let change = own::KeyspaceChangeRequest { name: self.name.clone(), ..change.clone() };
-            Box::pin(async move { KeyspacesClient::new(line).change(change).await })
+            Box::pin(async move { KeyspacesClient::new(channel).change(change).await })
         })
         .await;
     }
 
-    /// Pins the keyspace to other members, and does not wait until it is there.
-    async fn move_on(&self) {
+    /// Pins the keyspace to other members, without waiting for the replicas to move.
+    async fn move_replicas(&self) {
         if self.copies > 0 {
-            let ask = |line| -> BoxFuture<_, Status> {
+            let send = |channel| -> BoxFuture<_, Status> {
                 Box::pin(async {
-                    KeyspacesClient::new(line).sites(own::SitesRequest::default()).await
+                    KeyspacesClient::new(channel).sites(own::SitesRequest::default()).await
                 })
             };
-            let sites = self.insist("asks for members", ask).await.into_inner().sites;
+            let sites = self.retry("asks for members", send).await.into_inner().sites;
             let ids = sites
                 .iter()
                 .map(|site| site.id)
@@ -183,7 +185,7 @@ impl Tenant {
         self.writes.len() as i64 + 1
     }
 
-    /// Everything that was ever put, in order.
+    /// Returns every put that the tenant has made, in order.
     fn history(&self) -> Vec<Row> {
         let puts = |(n, value): (usize, &Bytes)| {
             [COUNT.to_string(), format!("key-{}", n % KEYS)]
@@ -213,29 +215,30 @@ impl Tenant {
             success: self.history().into_iter().skip(2 * before).map(put).collect(),
             failure: Vec::new(),
         };
-        let told = self
-            .inside("writes", txn, |line, txn| {
-                Box::pin(async { KvClient::new(line).txn(txn).await })
+        let response = self
+            .retry_in_keyspace("writes", txn, |channel, txn| {
+                Box::pin(async { KvClient::new(channel).txn(txn).await })
             })
             .await;
-        is_its_own(&self.name, &told.get_ref().header.map(|it| it.revision), &Some(self.revision()))
+        check_equal(&self.name, &response.get_ref().header.map(|it| it.revision), &Some(self.revision()))
     }
 
-    /// What it holds, what it held, and what a watcher is told.
-    pub async fn look(&self) -> Checked {
+    /// Checks the keyspace's current content, its content at a past revision, and a watch of its
+    /// whole history.
+    pub async fn check_content(&self) -> Checked {
         let past = 1 + self.draw(self.revision() as u64) as i64;
-        for (asked, meant) in [(0, self.revision()), (past, past)] {
-            let told = self.inside("reads", everything(asked, false), read).await;
-            is_its_own(&self.name, &told, &self.content(meant))?;
+        for (requested, meant) in [(0, self.revision()), (past, past)] {
+            let response = self.retry_in_keyspace("reads", everything(requested, false), read).await;
+            check_equal(&self.name, &response, &self.content(meant))?;
         }
-        let told = self.inside("watches", self.revision(), watch).await;
-        is_its_own(&self.name, &told, &self.history())
+        let response = self.retry_in_keyspace("watches", self.revision(), watch).await;
+        check_equal(&self.name, &response, &self.history())
     }
 
-    async fn let_users_count(&mut self) {
-        let enable = |line, ()| -> BoxFuture<(), Status> {
+    async fn enable_auth(&mut self) {
+        let enable = |channel, ()| -> BoxFuture<(), Status> {
             Box::pin(async {
-                let mut auth = AuthClient::new(line);
+                let mut auth = AuthClient::new(channel);
                 let user = pb::AuthUserAddRequest {
                     name: ROOT.into(),
                     password: ROOT.into(),
@@ -253,59 +256,60 @@ impl Tenant {
                 done_or(all.await, &ApiError::UserEmpty)
             })
         };
-        self.inside("lets users count", (), enable).await;
-        self.has_users = true;
+        self.retry_in_keyspace("lets users count", (), enable).await;
+        self.has_auth = true;
     }
 
-    async fn go_on_in_a_clone(&mut self) -> Checked {
+    async fn switch_to_clone(&mut self) -> Checked {
         let source = self.name.clone();
-        let token = match self.has_users {
-            true => Some(self.insist("signs in", |line| sign_in(line.within(&source))).await),
+        let token = match self.has_auth {
+            true => Some(self.retry("signs in", |channel| authenticate(channel.within(&source))).await),
             false => None,
         };
         if self.draw(2) == 0 {
             let phase = Some(own::KeyspacePhase::Suspended as i32);
             self.change(own::KeyspaceChangeRequest { phase, ..Default::default() }).await;
-            // Folded meanwhile or not, a member that knows of it refuses.
+            // A member that has applied the suspension must reject reads, even if it has evicted
+            // the keyspace in the meantime.
             self.world.sleep_us(self.draw(SECOND)).await;
-            let line = self.any_line();
-            if self.copies == 0 && self.once(read(line.clone(), everything(0, false))).await.is_ok()
+            let channel = self.any_channel();
+            if self.copies == 0 && self.once(read(channel.clone(), everything(0, false))).await.is_ok()
             {
-                let told = self.once(read(line.within(&source), everything(0, true))).await;
-                is_refused(&source, "what is suspended", told.ok())?;
+                let response = self.once(read(channel.within(&source), everything(0, true))).await;
+                check_refused(&source, "what is suspended", response.ok())?;
             }
         }
-        let file = self.insist("is exported", |line| export(line, source.clone())).await;
+        let file = self.retry("is exported", |channel| export(channel, source.clone())).await;
         let until = (self.draw(2) == 0).then(|| 2 + self.draw(self.writes.len() as u64) as i64);
         self.writes.truncate(until.unwrap_or(self.revision()) as usize - 1);
         self.name.push('c');
         let own::Keyspace { name, cluster_id, .. } = self.create(true).await;
-        for piece in pieces(&file, until, 1 + self.draw(8) as usize) {
-            self.is_closed("a part of a clone", None).await?;
+        for piece in load_chunks(&file, until, 1 + self.draw(8) as usize) {
+            self.check_read_refused("a part of a clone", None).await?;
             let load = own::KeyspaceLoadRequest { name: name.clone(), cluster_id, piece };
-            // An answer may get lost in the calm as well.
+            // Sometimes send a chunk twice, because a response can be lost even without faults.
             for _ in 0..1 + self.draw(4) / 3 {
-                self.insist("is loaded", |line| {
+                self.retry("is loaded", |channel| {
                     let load = load.clone();
-                    Box::pin(async { KeyspacesClient::new(line).load(load).await })
+                    Box::pin(async { KeyspacesClient::new(channel).load(load).await })
                 })
                 .await;
             }
         }
-        // Members that lag must refuse, or tell all.
+        // A lagging member must either reject the read or return the complete clone.
         for _ in 0..3 {
-            if self.has_users {
-                self.is_closed("what only users may read", None).await?;
-                self.is_closed("what the token is not for", token.clone()).await?;
-            } else if let Ok(told) =
-                self.once(read(self.any_line().within(&name), everything(0, true))).await
+            if self.has_auth {
+                self.check_read_refused("what only users may read", None).await?;
+                self.check_read_refused("what the token is not for", token.clone()).await?;
+            } else if let Ok(response) =
+                self.once(read(self.any_channel().within(&name), everything(0, true))).await
             {
-                is_its_own(&name, &told, &self.content(self.revision()))?;
+                check_equal(&name, &response, &self.content(self.revision()))?;
             }
         }
-        self.world.story.mattered(Fault::GroupCreate);
-        // What is asked again, or late, changes nothing.
-        is_its_own(&name, &self.create(true).await.cluster_id, &cluster_id)?;
+        self.world.recorder.mattered(Fault::GroupCreate);
+        // Repeated or late requests must change nothing.
+        check_equal(&name, &self.create(true).await.cluster_id, &cluster_id)?;
         for (cluster_id, only_loading) in [(!cluster_id, false), (cluster_id, true)] {
             let late = own::KeyspaceDeleteRequest {
                 name: name.clone(),
@@ -313,28 +317,29 @@ impl Tenant {
                 only_loading,
                 now: false,
             };
-            is_its_own(&name, &self.delete(late).await, &false)?;
+            check_equal(&name, &self.delete(late).await, &false)?;
         }
         for _ in 0..1 + self.draw(2) {
             self.delete(own::KeyspaceDeleteRequest { name: source.clone(), ..Default::default() })
                 .await;
         }
-        self.look().await
+        self.check_content().await
     }
 
-    async fn is_closed(&self, what: &str, token: Option<String>) -> Checked {
-        let line = self.any_line().within(&self.name).with_token(token);
-        is_refused(&self.name, what, self.once(read(line, everything(0, true))).await.ok())
+    async fn check_read_refused(&self, what: &str, token: Option<String>) -> Checked {
+        let channel = self.any_channel().within(&self.name).with_token(token);
+        check_refused(&self.name, what, self.once(read(channel, everything(0, true))).await.ok())
     }
 
     async fn grant(&self, id: i64) {
-        self.inside("is granted a lease", id, |line, id| {
-            Box::pin(async move { done_or(grant(line, id).await, &ApiError::LeaseExists) })
+        self.retry_in_keyspace("is granted a lease", id, |channel, id| {
+            Box::pin(async move { done_or(grant(channel, id).await, &ApiError::LeaseExists) })
         })
         .await;
     }
 
-    /// In the calm: it has as much as it may, is refused more, and its neighbour is not.
+    /// Fills the keyspace to each of its limits, and checks that more is rejected while `neighbour`
+    /// is unaffected. Runs in the fault-free phase.
     pub async fn fill(&mut self, neighbour: &mut Tenant) -> Checked {
         while self.writes.len() < KEYS {
             self.write().await?;
@@ -343,39 +348,40 @@ impl Tenant {
         let (keys, leases, watchers) = (Some(KEYS as u64 + 1), Some(1), Some(1));
         let limits = Some(own::KeyspaceLimits { keys, leases, watchers, ..Default::default() });
         self.change_everywhere(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
-        let key = self.inside("adds a key", "more", |line, key| {
-            is_taken(put(line, key), ApiError::TooManyKeys)
+        let key = self.retry_in_keyspace("adds a key", "more", |channel, key| {
+            is_taken(put(channel, key), ApiError::TooManyKeys)
         });
-        is_limited(&self.name, "a key", key.await)?;
-        let lease = self.inside("adds a lease", 2, |line, id| {
-            is_taken(grant(line, id), ApiError::TooManyLeases)
+        check_limited(&self.name, "a key", key.await)?;
+        let lease = self.retry_in_keyspace("adds a lease", 2, |channel, id| {
+            is_taken(grant(channel, id), ApiError::TooManyLeases)
         });
-        is_limited(&self.name, "a lease", lease.await)?;
-        is_limited(&self.name, "a watcher", self.inside("watches twice", (), watch_twice).await)?;
+        check_limited(&self.name, "a lease", lease.await)?;
+        check_limited(&self.name, "a watcher", self.retry_in_keyspace("watches twice", (), watch_twice).await)?;
         self.write().await?;
-        // The watchers that have gone may count for a while.
+        // Lift the watcher limit, because closed watchers may still count against it for a while.
         let limits = Some(own::KeyspaceLimits { watchers: Some(0), ..Default::default() });
         let change =
             own::KeyspaceChangeRequest { limits, quota_bytes: Some(1), ..Default::default() };
         self.change_everywhere(change).await;
         let bytes = self
-            .inside("adds bytes", COUNT, |line, key| is_taken(put(line, key), ApiError::NoSpace));
-        is_limited(&self.name, "a write", bytes.await)?;
+            .retry_in_keyspace("adds bytes", COUNT, |channel, key| is_taken(put(channel, key), ApiError::NoSpace));
+        check_limited(&self.name, "a write", bytes.await)?;
         neighbour.grant(1).await;
         neighbour.grant(2).await;
         neighbour.write().await
     }
 
-    /// Until every member has heard of the change, and of all that the keyspace holds.
+    /// Applies a change, and waits until every member has seen both the change and all of the
+    /// keyspace's writes.
     async fn change_everywhere(&self, change: own::KeyspaceChangeRequest) {
         self.change(change).await;
         for host in 0..self.world.plan.members {
-            self.insist("waits for a member", |_| {
-                let line = Line::new(self.world.clone(), host, self.rng.clone());
-                let (own, has_users) = (line.clone().within(&self.name), self.has_users);
+            self.retry("waits for a member", |_| {
+                let channel = Channel::new(self.world.clone(), host, self.rng.clone());
+                let (own, has_auth) = (channel.clone().within(&self.name), self.has_auth);
                 Box::pin(async move {
-                    read(line, everything(0, false)).await?;
-                    let token = if has_users { Some(sign_in(own.clone()).await?) } else { None };
+                    read(channel, everything(0, false)).await?;
+                    let token = if has_auth { Some(authenticate(own.clone()).await?) } else { None };
                     read(own.with_token(token), everything(0, false)).await
                 })
             })
@@ -383,12 +389,13 @@ impl Tenant {
         }
     }
 
-    /// In the calm: it asks one member for far more than its rate, and its neighbour asks the same member meanwhile.
-    /// The rate is one of requests, of bytes that it reads, or of bytes that it writes.
+    /// Floods one member far beyond the keyspace's rate limit, and checks that the member throttles
+    /// the flood but not `neighbour`. The limit is on requests, bytes read or bytes written. Runs
+    /// in the fault-free phase.
     pub async fn flood(&self, neighbour: &Tenant) -> Checked {
         let held = self.content(self.revision());
         let held_bytes = held.iter().map(|(key, value, _)| key.len() + value.len()).sum();
-        let (bytes_each, request): (Option<usize>, fn(Line) -> _) = match self.draw(3) {
+        let (bytes_each, request): (Option<usize>, fn(Channel) -> _) = match self.draw(3) {
             0 => (None, read_all),
             1 => (Some(held_bytes), read_all),
             _ => (Some(LONG_KEY.len()), delete_long_key),
@@ -400,105 +407,107 @@ impl Tenant {
         };
         self.change(own::KeyspaceChangeRequest { limits: Some(limits), ..Default::default() })
             .await;
-        // Until the members to which it is relayed have heard of it.
+        // Give the members that receive relayed requests time to apply the limit.
         self.world.sleep_us(SECOND).await;
         let (own, other) = self
-            .insist("finds a member that serves both", |line| {
-                let lines =
-                    [self, neighbour].map(|it| (line.clone().within(&it.name), it.has_users));
+            .retry("finds a member that serves both", |channel| {
+                let channels =
+                    [self, neighbour].map(|it| (channel.clone().within(&it.name), it.has_auth));
                 Box::pin(async move {
-                    // It has heard of the limit then.
-                    read(line, everything(0, false)).await?;
+                    // After this linearizable read, the member has applied the limit.
+                    read(channel, everything(0, false)).await?;
                     let mut served = Vec::new();
-                    for (line, has_users) in lines {
+                    for (channel, has_auth) in channels {
                         let token =
-                            if has_users { Some(sign_in(line.clone()).await?) } else { None };
-                        served.push(line.with_token(token));
+                            if has_auth { Some(authenticate(channel.clone()).await?) } else { None };
+                        served.push(channel.with_token(token));
                     }
                     read(served[1].clone(), everything(0, false)).await?;
                     Ok((served.remove(0), served.remove(0)))
                 })
             })
             .await;
-        let began_us = self.world.story.now_us();
-        let ask = |_| madsim::task::spawn(request(own.clone()));
-        let flood: Vec<_> = (0..4 * REQUESTS_PER_SECOND).map(ask).collect();
+        let began_us = self.world.recorder.now_us();
+        let send = |_| madsim::task::spawn(request(own.clone()));
+        let flood: Vec<_> = (0..4 * REQUESTS_PER_SECOND).map(send).collect();
         self.world.sleep_us(5 * MS).await;
-        let beside = read_all(other).await;
-        let beside_us = beside.ok().map(|_| self.world.story.now_us() - began_us);
+        let neighbour_read = read_all(other).await;
+        let neighbour_us = neighbour_read.ok().map(|_| self.world.recorder.now_us() - began_us);
         let mut served = 0;
-        for asked in flood {
-            served += u64::from(matches!(asked.await, Ok(Ok(_))));
+        for handle in flood {
+            served += u64::from(matches!(handle.await, Ok(Ok(_))));
         }
-        is_fair(served, self.world.story.now_us() - began_us, beside_us)?;
-        // Its whole history is watched later, which would take longer than a call may.
+        check_rate_limit(served, self.world.recorder.now_us() - began_us, neighbour_us)?;
+        // Lift the byte limit. Otherwise the later watch of the whole history would time out.
         let limits = Some(own::KeyspaceLimits { bytes_per_second: Some(0), ..Default::default() });
         self.change(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
         Ok(())
     }
 }
 
-fn is_its_own<T: PartialEq + std::fmt::Debug>(name: &str, told: &T, expected: &T) -> Checked {
-    ensure!(told == expected, "tenant-content", "{name} is told {told:?}\n  expected {expected:?}");
+fn check_equal<T: PartialEq + std::fmt::Debug>(name: &str, response: &T, expected: &T) -> Checked {
+    ensure!(response == expected, "tenant-content", "{name} is told {response:?}\n  expected {expected:?}");
     Ok(())
 }
 
-fn is_refused(name: &str, what: &str, told: Option<Vec<Row>>) -> Checked {
-    ensure!(told.is_none(), "tenant-admitted", "{name} shows {what}: {told:?}");
+fn check_refused(name: &str, what: &str, response: Option<Vec<Row>>) -> Checked {
+    ensure!(response.is_none(), "tenant-admitted", "{name} shows {what}: {response:?}");
     Ok(())
 }
 
-fn is_limited(name: &str, what: &str, was_taken: bool) -> Checked {
+fn check_limited(name: &str, what: &str, was_taken: bool) -> Checked {
     ensure!(!was_taken, "tenant-limit", "{name} has got {what} beyond its limit");
     Ok(())
 }
 
-/// Of a flood so many were `served` within `took_us`, and the neighbour after `beside_us`.
-fn is_fair(served: u64, took_us: u64, beside_us: Option<u64>) -> Checked {
-    // A tenth of a second is saved up, and a member's clock may go fast.
+/// Checks a flood in which `served` requests succeeded within `took_us`, and the neighbour's
+/// request finished after `neighbour_us`.
+fn check_rate_limit(served: u64, took_us: u64, neighbour_us: Option<u64>) -> Checked {
+    // Allow for a burst of a tenth of a second, and for a member's clock running fast.
     let most = (took_us + took_us / 4 + SECOND / 10) * REQUESTS_PER_SECOND / SECOND + 1;
     ensure!(
-        (1..=most).contains(&served) && beside_us.is_some_and(|us| us < took_us * 3 / 4),
+        (1..=most).contains(&served) && neighbour_us.is_some_and(|us| us < took_us * 3 / 4),
         "tenant-share",
-        "{served} requests in {took_us} us, the neighbour's after {beside_us:?}"
+        "{served} requests in {took_us} us, the neighbour's after {neighbour_us:?}"
     );
     Ok(())
 }
 
-/// Negative controls.
+/// Checker self-tests for the tenant invariants.
 pub fn self_check() {
-    control("tenant-content", |spoilt| is_its_own("a", &spoilt, &false));
-    control("tenant-limit", |spoilt| is_limited("a", "a key", spoilt));
-    control("tenant-admitted", |spoilt| is_refused("a", "all", spoilt.then(Vec::new)));
-    control("tenant-share", |spoilt| is_fair(if spoilt { 80 } else { 22 }, SECOND, Some(MS)));
-    control("tenant-share", |spoilt| is_fair(22, SECOND, Some(if spoilt { SECOND } else { MS })));
+    control("tenant-content", |corrupt| check_equal("a", &corrupt, &false));
+    control("tenant-limit", |corrupt| check_limited("a", "a key", corrupt));
+    control("tenant-admitted", |corrupt| check_refused("a", "all", corrupt.then(Vec::new)));
+    control("tenant-share", |corrupt| check_rate_limit(if corrupt { 80 } else { 22 }, SECOND, Some(MS)));
+    control("tenant-share", |corrupt| check_rate_limit(22, SECOND, Some(if corrupt { SECOND } else { MS })));
 }
 
-/// The error says that an earlier attempt has done it.
-fn done_or<T>(told: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
-    // The message of a limit error continues with the limit.
+/// Treats `error` as success, for errors which mean that an earlier attempt succeeded.
+fn done_or<T>(response: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
+    // Match a prefix, because the message of a limit error ends with the limit.
     let is_it = |status: &Status| status.message().starts_with(errors::row(error).1);
-    told.map(drop).or_else(|status| is_it(&status).then_some(()).ok_or(status))
+    response.map(drop).or_else(|status| is_it(&status).then_some(()).ok_or(status))
 }
 
-/// False for that refusal; after any other it is asked again.
-fn is_taken(asked: BoxFuture<(), Status>, refusal: ApiError) -> BoxFuture<bool, Status> {
+/// Returns true if the request succeeds and false if it fails with `refusal`. Other errors are
+/// returned, so that the caller retries.
+fn is_taken(request: BoxFuture<(), Status>, refusal: ApiError) -> BoxFuture<bool, Status> {
     Box::pin(async move {
-        let told = asked.await;
-        let is_taken = told.is_ok();
-        done_or(told, &refusal).map(|()| is_taken)
+        let response = request.await;
+        let is_taken = response.is_ok();
+        done_or(response, &refusal).map(|()| is_taken)
     })
 }
 
-fn put(line: Line, key: &'static str) -> BoxFuture<(), Status> {
+fn put(channel: Channel, key: &'static str) -> BoxFuture<(), Status> {
     let put = pb::PutRequest { key: key.into(), ..Default::default() };
-    Box::pin(async { KvClient::new(line).put(put).await.map(drop) })
+    Box::pin(async { KvClient::new(channel).put(put).await.map(drop) })
 }
 
-/// For longer than any seed lasts.
-fn grant(line: Line, id: i64) -> BoxFuture<(), Status> {
+/// Grants a lease that outlasts any run.
+fn grant(channel: Channel, id: i64) -> BoxFuture<(), Status> {
     let grant = pb::LeaseGrantRequest { id, ttl: 1_000_000 };
-    Box::pin(async move { LeaseClient::new(line).lease_grant(grant).await.map(drop) })
+    Box::pin(async move { LeaseClient::new(channel).lease_grant(grant).await.map(drop) })
 }
 
 fn everything(revision: i64, serializable: bool) -> pb::RangeRequest {
@@ -515,24 +524,24 @@ fn row(kv: mvccpb::KeyValue) -> Row {
     (kv.key, kv.value, kv.mod_revision)
 }
 
-fn read(line: Line, range: pb::RangeRequest) -> BoxFuture<Vec<Row>, Status> {
+fn read(channel: Channel, range: pb::RangeRequest) -> BoxFuture<Vec<Row>, Status> {
     Box::pin(async {
-        Ok(KvClient::new(line).range(range).await?.into_inner().kvs.into_iter().map(row).collect())
+        Ok(KvClient::new(channel).range(range).await?.into_inner().kvs.into_iter().map(row).collect())
     })
 }
 
-fn read_all(line: Line) -> BoxFuture<(), Status> {
-    Box::pin(async { read(line, everything(0, true)).await.map(drop) })
+fn read_all(channel: Channel) -> BoxFuture<(), Status> {
+    Box::pin(async { read(channel, everything(0, true)).await.map(drop) })
 }
 
-fn delete_long_key(line: Line) -> BoxFuture<(), Status> {
+fn delete_long_key(channel: Channel) -> BoxFuture<(), Status> {
     let delete = pb::DeleteRangeRequest { key: LONG_KEY.into(), ..Default::default() };
-    Box::pin(async { KvClient::new(line).delete_range(delete).await.map(drop) })
+    Box::pin(async { KvClient::new(channel).delete_range(delete).await.map(drop) })
 }
 
-/// So many watchers of everything on one stream.
+/// Opens a stream with `count` watchers of all keys.
 async fn watchers(
-    line: Line,
+    channel: Channel,
     count: usize,
     start_revision: i64,
 ) -> Result<Streaming<pb::WatchResponse>, Status> {
@@ -544,44 +553,44 @@ async fn watchers(
     };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let requests = tokio_stream::iter(vec![pb::WatchRequest { request_union }; count]);
-    Ok(WatchClient::new(line).watch(requests.chain(tokio_stream::pending())).await?.into_inner())
+    Ok(WatchClient::new(channel).watch(requests.chain(tokio_stream::pending())).await?.into_inner())
 }
 
-/// Whether both are taken.
-fn watch_twice(line: Line, (): ()) -> BoxFuture<bool, Status> {
+/// Creates two watchers on one stream, and returns whether both were accepted.
+fn watch_twice(channel: Channel, (): ()) -> BoxFuture<bool, Status> {
     Box::pin(async {
-        let (mut answers, mut taken) = (watchers(line, 2, 0).await?, Vec::new());
+        let (mut answers, mut taken) = (watchers(channel, 2, 0).await?, Vec::new());
         while taken.len() < 2 {
-            let told =
+            let response =
                 answers.message().await?.ok_or_else(|| Status::unknown("the stream ended"))?;
-            taken.extend(told.created.then_some(!told.canceled));
+            taken.extend(response.created.then_some(!response.canceled));
         }
         Ok(taken == [true; 2])
     })
 }
 
-/// From the beginning.
-fn watch(line: Line, until: i64) -> BoxFuture<Vec<Row>, Status> {
+/// Returns all events from revision 1 to `until`.
+fn watch(channel: Channel, until: i64) -> BoxFuture<Vec<Row>, Status> {
     Box::pin(async move {
-        let mut answers = watchers(line, 1, 1).await?;
+        let mut answers = watchers(channel, 1, 1).await?;
         let mut rows: Vec<Row> = Vec::new();
         while rows.last().is_none_or(|last| last.2 < until) {
-            let told =
+            let response =
                 answers.message().await?.ok_or_else(|| Status::unknown("the stream ended"))?;
-            rows.extend(told.events.into_iter().filter_map(|event| event.kv).map(row));
+            rows.extend(response.events.into_iter().filter_map(|event| event.kv).map(row));
         }
         Ok(rows)
     })
 }
 
-fn sign_in(line: Line) -> BoxFuture<String, Status> {
+fn authenticate(channel: Channel) -> BoxFuture<String, Status> {
     let request = pb::AuthenticateRequest { name: ROOT.into(), password: ROOT.into() };
-    Box::pin(async { Ok(AuthClient::new(line).authenticate(request).await?.into_inner().token) })
+    Box::pin(async { Ok(AuthClient::new(channel).authenticate(request).await?.into_inner().token) })
 }
 
-fn export(line: Line, name: String) -> BoxFuture<Vec<u8>, Status> {
+fn export(channel: Channel, name: String) -> BoxFuture<Vec<u8>, Status> {
     Box::pin(async {
-        let mut parts = KeyspacesClient::new(line)
+        let mut parts = KeyspacesClient::new(channel)
             .export(own::KeyspaceExportRequest { name })
             .await?
             .into_inner();
@@ -593,14 +602,15 @@ fn export(line: Line, name: String) -> BoxFuture<Vec<u8>, Status> {
     })
 }
 
-/// As `keyspace restore` sends them, but with no more than so many `versions` in each.
-fn pieces(file: &[u8], until: Option<i64>, versions: usize) -> Vec<Bytes> {
+/// Splits an export into load chunks as `keyspace restore` does, but with at most `versions`
+/// versions per chunk.
+fn load_chunks(file: &[u8], until: Option<i64>, versions: usize) -> Vec<Bytes> {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new(0)), Path::new("/export"));
     disk.open(path, OpenMode::CreateNew)
         .and_then(|it| it.write_at(&[file], 0))
-        .expect("a sound disk");
+        .expect("the disk works");
     let source = backup::open(&disk, path).expect("an export that has ended is whole");
-    source.check_sum().expect("and has its sum");
+    source.check_sum().expect("the export has a valid checksum");
     let Source::Snapshot(snapshot) = source else { panic!("an export is a snapshot") };
     let mut whole = snapshot.pieces(GroupId::ROOT, until, 0).expect("nothing was compacted");
     let mut small = Vec::new();

@@ -1,16 +1,17 @@
-//! Watchers, and the promise of a watch: every change in its range from its start on, once, in
-//! order, each revision whole, and nothing else; also across a change of members.
+//! Watchers that check the watch guarantees. A watch must deliver every change in its range from
+//! its start revision on, exactly once, in order, with no revision split, and nothing else. This
+//! also holds when the watcher resumes at another member.
 //!
-//! Judged against the model as messages come: what lies between the last revision vouched for and
-//! the one of a message must be exactly what the message brings; a progress message vouches that
-//! nothing is left out up to its revision.
+//! Each message is checked against the model on arrival. It must contain exactly the changes
+//! between the last confirmed revision and its own. A progress notification promises that nothing
+//! up to its revision is missing.
 
 mod control;
 
 pub(super) use control::self_check;
 
 use super::race::{First, race};
-use super::rpc::Line;
+use super::rpc::Channel;
 use super::story::lock;
 use super::world::World;
 use crate::model::{Change, Model};
@@ -29,12 +30,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-/// How long a silent stream is believed before progress is asked for, and before it is given up.
-const ASK_US: u64 = 700_000;
+/// Idle time after which a watcher requests progress. It abandons the stream after `SILENCE_MAX`
+/// such requests in a row.
+const PROGRESS_REQUEST_US: u64 = 700_000;
 const SILENCE_MAX: u32 = 5;
 const RETRY_US: u64 = 100_000;
 
-/// What one watcher wants, and how far it has come.
+/// One watcher's parameters and progress.
 #[derive(Default)]
 pub struct Watcher {
     range: KeyRange,
@@ -42,7 +44,8 @@ pub struct Watcher {
     no_put: bool,
     no_delete: bool,
     fragment: bool,
-    /// Everything up to here has been told, and judged. 0 before the first stream.
+    /// The revision up to which all events have been received and checked; 0 before the first
+    /// stream.
     done: AtomicI64,
     host: Mutex<usize>,
 }
@@ -71,24 +74,24 @@ impl Watcher {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Watches until the world is over; from one member after the other.
+    /// Watches until the run ends, picking a random member for each new stream.
     pub async fn run(self: Arc<Watcher>, world: Arc<World>, number: usize) {
         let mut rng = world.plan.stream(&format!("watcher-moves-{number}"));
         let delays = world.plan.stream(&format!("watcher-line-{number}"));
         let delays = Arc::new(Mutex::new(delays));
-        // The canary's watchers listen to nobody.
-        while !world.story.is_broken() && !is_spoilt("watch-silent") {
+        // In the `watch-silent` canary, the watchers never connect.
+        while !world.recorder.is_broken() && !is_spoilt("watch-silent") {
             let host = rng.below(world.plan.members as u64) as usize;
             *lock(&self.host) = host;
-            let line = Line::new(world.clone(), host, delays.clone());
-            let checked = self.stream(&world, host, line, number).await;
-            world.story.check(checked);
+            let channel = Channel::new(world.clone(), host, delays.clone());
+            let checked = self.stream(&world, host, channel, number).await;
+            world.recorder.check(checked);
             world.sleep_us(RETRY_US).await;
         }
     }
 
-    /// One stream, to its end.
-    async fn stream(&self, world: &Arc<World>, host: usize, line: Line, number: usize) -> Checked {
+    /// Opens one watch stream, and checks its messages until it ends.
+    async fn stream(&self, world: &Arc<World>, host: usize, channel: Channel, number: usize) -> Checked {
         let (requests, stream) = mpsc::channel(4);
         let filters = [(self.no_put, FilterType::Noput), (self.no_delete, FilterType::Nodelete)];
         let start = self.done();
@@ -102,9 +105,9 @@ impl Watcher {
             fragment: self.fragment,
             watch_id: 0,
         };
-        let ask = |union| pb::WatchRequest { request_union: Some(union) };
-        let _ = requests.send(ask(RequestUnion::CreateRequest(create))).await;
-        let mut client = WatchClient::new(line);
+        let request = |union| pb::WatchRequest { request_union: Some(union) };
+        let _ = requests.send(request(RequestUnion::CreateRequest(create))).await;
+        let mut client = WatchClient::new(channel);
         let opened = client.watch(ReceiverStream::new(stream));
         let mut answers: Streaming<pb::WatchResponse> =
             match race(opened, world.sleep_us(world.plan.timeout_us)).await {
@@ -114,8 +117,8 @@ impl Watcher {
         let mut silent = 0;
         let mut pending: Vec<pb::WatchResponse> = Vec::new();
         loop {
-            let told = match race(answers.message(), world.sleep_us(ASK_US)).await {
-                First::A(Ok(Some(told))) => told,
+            let response = match race(answers.message(), world.sleep_us(PROGRESS_REQUEST_US)).await {
+                First::A(Ok(Some(response))) => response,
                 First::A(_) => return Ok(()),
                 First::B(()) => {
                     silent += 1;
@@ -123,72 +126,72 @@ impl Watcher {
                         return Ok(());
                     }
                     let progress = pb::WatchProgressRequest {};
-                    let _ = requests.try_send(ask(RequestUnion::ProgressRequest(progress)));
+                    let _ = requests.try_send(request(RequestUnion::ProgressRequest(progress)));
                     continue;
                 }
             };
             silent = 0;
-            world.story.event(0xe0, number as u64, format!("{told:?}").as_bytes());
-            world.story.note(|| format!("watcher {number} at {host}: {told:?}"));
-            if told.fragment {
-                pending.push(told);
+            world.recorder.event(0xe0, number as u64, format!("{response:?}").as_bytes());
+            world.recorder.note(|| format!("watcher {number} at {host}: {response:?}"));
+            if response.fragment {
+                pending.push(response);
                 continue;
             }
-            let mut whole = told;
+            let mut whole = response;
             if !pending.is_empty() {
                 let mut events: Vec<_> = pending.drain(..).flat_map(|part| part.events).collect();
                 events.append(&mut whole.events);
                 whole.events = events;
             }
-            if !self.heard(world, host, &whole)? {
+            if !self.check_message(world, host, &whole)? {
                 return Ok(());
             }
         }
     }
 
-    /// Judges one message. False if the stream is of no more use.
-    fn heard(
+    /// Checks one message against the model. Returns false if the watch was cancelled.
+    fn check_message(
         &self,
         world: &World,
         host: usize,
-        told: &pb::WatchResponse,
+        response: &pb::WatchResponse,
     ) -> Result<bool, Violation> {
-        self.judged(lock(&world.judge).history.model(GroupId::ROOT), host, told)
+        self.check_against_model(lock(&world.checker).history.model(GroupId::ROOT), host, response)
     }
 
-    fn judged(
+    fn check_against_model(
         &self,
         model: &Model,
         host: usize,
-        told: &pb::WatchResponse,
+        response: &pb::WatchResponse,
     ) -> Result<bool, Violation> {
-        let revision = told.header.as_ref().map_or(0, |header| header.revision);
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let done = self.done();
         let limit = model.revision();
-        if told.canceled {
-            if told.compact_revision > 0 {
+        if response.canceled {
+            if response.compact_revision > 0 {
                 ensure!(
-                    told.compact_revision <= model.compacted() && told.compact_revision > done,
+                    response.compact_revision <= model.compacted() && response.compact_revision > done,
                     "watch-compacted",
                     "{host} cancels a watch from {} for a compaction at {}, the log has {}",
                     done + 1,
-                    told.compact_revision,
+                    response.compact_revision,
                     model.compacted()
                 );
-                self.done.store(told.compact_revision, Ordering::Relaxed);
+                self.done.store(response.compact_revision, Ordering::Relaxed);
             }
             return Ok(false);
         }
-        if told.created {
+        if response.created {
             if done == 0 {
                 self.done.store(revision, Ordering::Relaxed);
             }
             return Ok(true);
         }
         let Some(last) =
-            told.events.iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision).max()
+            response.events.iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision).max()
         else {
-            // Progress. A stream that began late may vouch for less than is known already.
+            // This is a progress notification. A new stream may report a revision below `done`.
             ensure!(
                 revision <= limit,
                 "watch-future",
@@ -212,7 +215,7 @@ impl Watcher {
         );
         let mut got: Vec<Change> = Vec::new();
         let mut before = done;
-        for event in &told.events {
+        for event in &response.events {
             let kv = event.kv.clone().unwrap_or_default();
             ensure!(
                 kv.mod_revision >= before && kv.mod_revision > done,
@@ -229,14 +232,15 @@ impl Watcher {
                 prev: event.prev_kv.clone().map(convert::key_value_from_proto),
             });
         }
-        // Within one revision the keys' order is the commands', which the model does not keep.
+        // Within a revision, events come in operation order, but `Model::changes` sorts them by
+        // key.
         got.sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
         let mut expected = self.expected(model, done, last, false);
         if got.len() < expected.len() {
             expected = self.expected(model, done, last, true);
         }
         for (mine, theirs) in expected.iter_mut().zip(&got) {
-            // What was there before may have been compacted away.
+            // A compaction may have removed the previous version.
             if theirs.prev.is_none() && model.compacted() >= mine.revision - 1 {
                 mine.prev = None;
             }
@@ -250,8 +254,9 @@ impl Watcher {
         Ok(true)
     }
 
-    /// What the watcher has to be told of the revisions in `(after, to]`. Where a compaction was,
-    /// only the newest change of each key is sure to be left: `thinned` leaves the others out.
+    /// Returns the changes that the watcher must receive in revisions `(after, to]`. At a compact
+    /// revision only the last change of each key is sure to survive, and `thinned` omits the
+    /// others.
     fn expected(&self, model: &Model, after: i64, to: i64, thinned: bool) -> Vec<Change> {
         let wanted = |c: &Change| if c.kv.is_some() { !self.no_put } else { !self.no_delete };
         let changes = model.changes(&self.range, after, to);

@@ -1,16 +1,16 @@
-//! One cluster of whole servers: machines, the processes on them, and how those begin and end.
+//! A cluster of whole servers: its machines, and the starting and stopping of their processes.
 //!
-//! A process starts as production's does: flags become a configuration (`cli`), that becomes a
-//! running member (`quorate::startup`), and the gRPC services answer for it. How it may
-//! end is judged here.
+//! A process starts as in production. `cli` parses the flags into a configuration,
+//! `quorate::startup` starts the member, and the gRPC services serve it. This module also checks
+//! that every process exit was expected.
 
 use super::first_instant::{self, Served};
-use super::judge::Judge;
-use super::log::Heard;
+use super::judge::Checker;
+use super::log::LogCounts;
 use super::net::{Fabric, address};
-use super::process::{Costs, Life, io};
+use super::process::{Costs, SimProcess, io};
 use super::rpc::Tunnel;
-use super::story::{Story, lock};
+use super::story::{Recorder, lock};
 use crate::faults::Fault;
 use crate::member::tuned;
 use crate::plan::{MS, Plan};
@@ -33,17 +33,17 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-/// Who runs on a machine.
+/// The kind of process that runs on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Member,
-    /// The member's flags on an empty disk.
+    /// A process with the member's flags and an empty disk.
     Wiped,
-    /// A member of another cluster at this one's address.
+    /// A member of another cluster, at this member's address.
     Foreign,
-    /// The member's flags on the data directory of another cluster's member.
+    /// A process with the member's flags and a data directory from another cluster.
     Misplaced,
-    /// Started by the operator, who judges what it serves and how it ends.
+    /// A member started by the operator, which itself checks the member's responses and exit.
     Operated,
 }
 
@@ -54,7 +54,7 @@ impl Role {
 }
 
 pub struct Process {
-    pub life: Arc<Life>,
+    pub sim_process: Arc<SimProcess>,
     pub role: Role,
     pub running: Option<Arc<Running>>,
     pub front: Option<Front>,
@@ -63,35 +63,35 @@ pub struct Process {
 pub struct Machine {
     pub disk: MemDisk,
     pub process: Option<Process>,
-    /// A fault of the disk that must end the process.
+    /// An injected disk fault that is expected to stop the process.
     pub sabotaged: Option<Fault>,
-    /// It was asked to stop.
+    /// Whether a graceful stop was requested.
     pub stopping: bool,
-    /// How the newest process that has ended did, if by itself.
+    /// The role and exit reason of the latest process, if it exited by itself.
     pub end: Option<(Role, String)>,
-    /// An act of the nemesis has this machine in hand.
+    /// Whether a fault of the nemesis is in progress on this machine.
     pub busy: bool,
-    /// Flags in addition to the usual ones, or in their place.
+    /// Flags that extend or override the default ones.
     pub flags: BTreeMap<&'static str, String>,
-    /// What its member has answered, by keyspace.
+    /// The newest state that this machine's member has served, by keyspace.
     pub served: BTreeMap<String, Served>,
 }
 
-/// See the module's documentation.
+/// A simulated cluster with its machines, network and checkers.
 pub struct World {
     pub plan: Plan,
-    pub story: Arc<Story>,
+    pub recorder: Arc<Recorder>,
     pub fabric: Arc<Fabric>,
-    pub judge: Mutex<Judge>,
-    pub heard: Arc<Heard>,
+    pub checker: Mutex<Checker>,
+    pub log_counts: Arc<LogCounts>,
     machines: Mutex<Vec<Machine>>,
-    pub lives: AtomicU64,
-    /// Clients ask for nothing more.
+    pub process_count: AtomicU64,
+    /// Whether clients should stop sending requests.
     pub quiet: AtomicBool,
 }
 
 impl World {
-    pub fn new(plan: Plan, story: Arc<Story>, heard: Arc<Heard>) -> Arc<World> {
+    pub fn new(plan: Plan, recorder: Arc<Recorder>, log_counts: Arc<LogCounts>) -> Arc<World> {
         let machine = |host: usize| Machine {
             disk: MemDisk::new(plan.seed ^ (host as u64 + 1) << 32),
             process: None,
@@ -103,14 +103,14 @@ impl World {
             served: BTreeMap::new(),
         };
         Arc::new(World {
-            fabric: Fabric::new(&plan, story.clone()),
-            judge: Mutex::new(Judge::new(plan.drift_ppm())),
-            heard,
+            fabric: Fabric::new(&plan, recorder.clone()),
+            checker: Mutex::new(Checker::new(plan.drift_ppm())),
+            log_counts,
             machines: Mutex::new((0..plan.members).map(machine).collect()),
-            lives: AtomicU64::new(0),
+            process_count: AtomicU64::new(0),
             quiet: AtomicBool::new(false),
             plan,
-            story,
+            recorder,
         })
     }
 
@@ -127,7 +127,7 @@ impl World {
         self.with(host, |machine| note(machine.served.entry(keyspace.to_string()).or_default()));
     }
 
-    /// What each member says of itself, for a failure's report.
+    /// Returns each member's status, for a failure report.
     pub fn states(&self) -> String {
         let state = |host| match self.node(host) {
             Some(node) => format!("{host}: {:?}", node.status()),
@@ -137,25 +137,25 @@ impl World {
     }
 
     pub async fn sleep_us(&self, us: u64) {
-        self.story.wheel.sleep_us(us).await;
+        self.recorder.wheel.sleep_us(us).await;
     }
 
     pub fn is_quiet(&self) -> bool {
-        self.quiet.load(Ordering::Relaxed) || self.story.is_broken()
+        self.quiet.load(Ordering::Relaxed) || self.recorder.is_broken()
     }
 
-    /// What answers clients on this machine now.
-    pub fn front(&self, host: usize) -> Option<(Front, Arc<Life>)> {
+    /// Returns the gRPC services and the process of `host`, if it currently accepts requests.
+    pub fn front(&self, host: usize) -> Option<(Front, Arc<SimProcess>)> {
         if !self.fabric.is_up(host) {
             return None;
         }
         self.with(host, |machine| {
             let process = machine.process.as_ref()?;
-            Some((process.front.clone()?, process.life.clone()))
+            Some((process.front.clone()?, process.sim_process.clone()))
         })
     }
 
-    /// The member's own door, for what no client may look at.
+    /// Returns the member's `NodeHandle`, for inspecting state that clients cannot see.
     pub fn node(&self, host: usize) -> Option<NodeHandle> {
         self.with(host, |machine| {
             let process = machine.process.as_ref().filter(|p| p.role.is_member())?;
@@ -172,14 +172,14 @@ impl World {
         })
     }
 
-    /// Starts a process on the machine, which has none.
+    /// Starts a process on `host`, which must not have one.
     pub fn start(self: &Arc<World>, host: usize, role: Role) {
-        let number = self.lives.fetch_add(1, Ordering::Relaxed) + 1;
-        self.story.event(0xb0, number, &[host as u8, role as u8]);
-        self.story.note(|| format!("{host} starts process {number} as {role:?}"));
+        let number = self.process_count.fetch_add(1, Ordering::Relaxed) + 1;
+        self.recorder.event(0xb0, number, &[host as u8, role as u8]);
+        self.recorder.note(|| format!("{host} starts process {number} as {role:?}"));
         self.fabric.power_on(host);
         let node = Handle::current().create_node().name(format!("m{host}-{number}")).build();
-        self.heard.know(node.id(), host);
+        self.log_counts.know(node.id(), host);
         let costs = Costs { write_us: self.plan.write_us, sync_us: self.plan.sync_us };
         let weak = Arc::downgrade(self);
         let power = Box::new(move || {
@@ -187,18 +187,18 @@ impl World {
                 world.power_failed(host, number);
             }
         });
-        let life = Life::new(number, host, costs, self.story.clone(), node, power);
+        let sim_process = SimProcess::new(number, host, costs, self.recorder.clone(), node, power);
         let disk = self.with(host, |machine| {
             assert!(machine.process.is_none(), "one process on a machine");
-            let process = Process { life: life.clone(), role, running: None, front: None };
+            let process = Process { sim_process: sim_process.clone(), role, running: None, front: None };
             machine.process = Some(process);
             machine.stopping = false;
             machine.end = None;
             machine.disk.clone()
         });
-        let io = io(&life, &disk, &self.fabric, &self.plan);
+        let io = io(&sim_process, &disk, &self.fabric, &self.plan);
         let weak = Arc::downgrade(self);
-        life.spawn(async move {
+        sim_process.spawn(async move {
             let end = run(&weak, host, number, role, io).await;
             if let Some(world) = weak.upgrade() {
                 world.ended(host, number, role, end);
@@ -206,23 +206,23 @@ impl World {
         });
     }
 
-    /// Ends the process on the machine, if there is one. `power`: its machine goes down with it,
-    /// and what was not synced is at the disk's mercy.
+    /// Kills the process on `host`, if there is one. With `power`, the machine also loses power,
+    /// and unsynced writes may be lost.
     pub fn kill(&self, host: usize, power: bool) {
-        let Some((life, disk)) = self.with(host, |machine| {
+        let Some((sim_process, disk)) = self.with(host, |machine| {
             let process = machine.process.take()?;
-            Some((process.life, machine.disk.clone()))
+            Some((process.sim_process, machine.disk.clone()))
         }) else {
             return;
         };
-        self.story.event(0xb1, life.number, &[u8::from(power)]);
-        self.story.note(|| format!("{host} is killed, power {power}"));
-        life.kill();
-        self.fabric.process_gone(host, life.number, power);
+        self.recorder.event(0xb1, sim_process.number, &[u8::from(power)]);
+        self.recorder.note(|| format!("{host} is killed, power {power}"));
+        sim_process.kill();
+        self.fabric.process_gone(host, sim_process.number, power);
         if power {
             if disk.unsynced_bytes() > 0 {
-                self.story.fired(Fault::LostWrites);
-                self.story.mattered(Fault::LostWrites);
+                self.recorder.fired(Fault::LostWrites);
+                self.recorder.mattered(Fault::LostWrites);
             }
             disk.crash();
         } else {
@@ -230,28 +230,28 @@ impl World {
         }
     }
 
-    /// The power has failed inside an operation on the disk; the process stands still already.
+    /// Handles a power failure during a disk operation. The process has already been halted.
     fn power_failed(&self, host: usize, number: u64) {
-        if self.with(host, |m| m.process.as_ref().is_some_and(|p| p.life.number == number)) {
-            self.story.mattered(Fault::CrashInWrite);
+        if self.with(host, |m| m.process.as_ref().is_some_and(|p| p.sim_process.number == number)) {
+            self.recorder.mattered(Fault::CrashInWrite);
             self.kill(host, true);
         }
     }
 
-    /// A process has ended by itself.
+    /// Handles a process that exited by itself, and checks that the exit was expected.
     fn ended(&self, host: usize, number: u64, role: Role, end: End) {
         let current = self
-            .with(host, |machine| machine.process.take_if(|process| process.life.number == number));
+            .with(host, |machine| machine.process.take_if(|process| process.sim_process.number == number));
         let Some(process) = current else { return };
-        self.story.event(0xb2, number, &[]);
-        self.story.note(|| format!("{host} process {number} ends: {end:?}"));
-        process.life.kill();
+        self.recorder.event(0xb2, number, &[]);
+        self.recorder.note(|| format!("{host} process {number} ends: {end:?}"));
+        process.sim_process.kill();
         self.fabric.process_gone(host, number, false);
         let (disk, sabotaged, stopping) = self.with(host, |machine| {
             machine.end = Some((role, format!("{end:?}")));
             (machine.disk.clone(), machine.sabotaged, machine.stopping)
         });
-        // Nothing is lost with a process, but for what a failed sync has dropped.
+        // A process exit loses no data, except what a failed sync has dropped.
         disk.clear_faults();
         disk.kill_process();
         let expected = match (&end, role) {
@@ -261,7 +261,7 @@ impl World {
             (End::Refused(text), Role::Misplaced) => text.contains("belongs to"),
             (End::Member(Ended::Storage(_)), _) | (End::Refused(_), Role::Member) => {
                 if let Some(fault) = sabotaged {
-                    self.story.mattered(fault);
+                    self.recorder.mattered(fault);
                     self.with(host, |machine| machine.sabotaged = None);
                 }
                 sabotaged.is_some()
@@ -269,37 +269,37 @@ impl World {
             _ => false,
         };
         if !expected {
-            self.story.check(broken!(
+            self.recorder.check(broken!(
                 "unwanted-stop",
                 format!("machine {host}, process {number} as {role:?}: {end:?}"),
             ));
         }
     }
 
-    /// How many processes have begun besides the first of each machine.
+    /// Returns the number of process starts, not counting each machine's first.
     pub fn restarts(&self) -> u64 {
-        self.lives.load(Ordering::Relaxed).saturating_sub(self.plan.members as u64)
+        self.process_count.load(Ordering::Relaxed).saturating_sub(self.plan.members as u64)
     }
 
-    /// Terms in which anybody has committed something.
+    /// Returns the number of terms that have committed entries.
     pub fn elections(&self) -> u64 {
-        lock(&self.judge).terms()
+        lock(&self.checker).terms()
     }
 
     pub fn violated(&self, rule: &'static str, detail: String) {
-        self.story.check(rules::report(rule, || detail));
+        self.recorder.check(rules::report(rule, || detail));
     }
 }
 
-/// How a process ends by itself.
+/// The reason why a process exited by itself.
 #[derive(Debug)]
 enum End {
-    /// It did not start, and says why.
+    /// Startup failed with this error.
     Refused(String),
     Member(Ended),
 }
 
-/// The life of one process, as `cli::serve` leads it.
+/// Runs one server process from start to exit, as `cli::serve` does.
 async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) -> End {
     let Some((config, plan)) = world.upgrade().map(|w| {
         let config = flags(&w.plan, host, role, w.with(host, |machine| machine.flags.clone()));
@@ -310,14 +310,14 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     let mut options = serve::startup_options(&config);
     options.boot = tuned(&plan, options.boot);
     if role != Role::Operated {
-        options.start.observer = Some(Arc::new(Tap { world: world.clone(), host, role }));
+        options.start.observer = Some(Arc::new(ApplyObserver { world: world.clone(), host, role }));
     }
     let running = match quorate::startup::start(&io, options).await {
         Ok(running) => Arc::new(running),
         Err(error) => return End::Refused(error.to_string()),
     };
     let shards = Counters::shards(config.client_threads);
-    // The least work that a password may cost.
+    // Use the minimum bcrypt cost, to keep runs fast.
     let options = Arc::new(AuthOptions { bcrypt_cost: 4, ..AuthOptions::default() });
     let weak = world.clone();
     let open = move |from: &NodeHandle, to| {
@@ -329,7 +329,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     let beside = front.beside();
     if let Some(world) = world.upgrade() {
         world.with(host, |machine| {
-            if let Some(process) = machine.process.as_mut().filter(|p| p.life.number == number) {
+            if let Some(process) = machine.process.as_mut().filter(|p| p.sim_process.number == number) {
                 process.front = Some(front);
                 process.running = Some(running.clone());
             }
@@ -343,7 +343,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     End::Member(start::close(&running, &*io.clock).await)
 }
 
-/// The command line of the member on a machine.
+/// Builds and parses the command line of the member on `host`.
 fn flags(plan: &Plan, host: usize, role: Role, extra: BTreeMap<&str, String>) -> Config {
     let url = |host| format!("http://{}", address(host));
     let cluster: Vec<String> =
@@ -373,14 +373,14 @@ fn flags(plan: &Plan, host: usize, role: Role, extra: BTreeMap<&str, String>) ->
     }
 }
 
-/// Sees what a process is about to apply.
-struct Tap {
+/// Passes the entries that a process is about to apply to the checker.
+struct ApplyObserver {
     world: Weak<World>,
     host: usize,
     role: Role,
 }
 
-impl Observer for Tap {
+impl Observer for ApplyObserver {
     fn applying(&self, group: GroupId, entries: &[Entry]) {
         let Some(world) = self.world.upgrade() else { return };
         if self.role != Role::Member {
@@ -392,15 +392,15 @@ impl Observer for Tap {
             world.violated(rule, detail);
             return;
         }
-        let now_us = world.story.now_us();
+        let now_us = world.recorder.now_us();
         for entry in entries {
-            let checked = lock(&world.judge).applying(now_us, self.host, group, entry);
-            world.story.check(checked);
+            let checked = lock(&world.checker).applying(now_us, self.host, group, entry);
+            world.recorder.check(checked);
         }
     }
 }
 
-/// The members' ids, in the order of their machines.
+/// Returns the member IDs in machine order, or `None` if no member is running.
 pub fn member_ids(world: &World) -> Option<Vec<NodeId>> {
     let node = world.hosts().find_map(|host| world.node(host))?;
     let mut members = node.members();

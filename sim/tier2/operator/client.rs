@@ -3,7 +3,7 @@
 use super::model::{COUNT, Observed, keys_of};
 use crate::plan::SECOND;
 use crate::tier2::race::{First, race};
-use crate::tier2::rpc::Line;
+use crate::tier2::rpc::Channel;
 use crate::tier2::story::lock;
 use crate::tier2::world::World;
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use tonic::Status;
 
 const ROOT: &str = "root";
-/// Longer than a member waits for a keyspace that it cannot reach.
+/// Timeout for one attempt. It is longer than a member waits for an unreachable keyspace.
 const ATTEMPT_US: u64 = 20 * SECOND;
 
 #[derive(Clone)]
@@ -43,8 +43,8 @@ impl Client {
         self.draw(self.world.plan.members as u64) as usize
     }
 
-    pub fn line(&self, host: usize) -> Line {
-        Line::new(self.world.clone(), host, self.rng.clone())
+    pub fn channel(&self, host: usize) -> Channel {
+        Channel::new(self.world.clone(), host, self.rng.clone())
     }
 
     pub async fn attempt<T>(
@@ -57,21 +57,22 @@ impl Client {
         }
     }
 
-    /// Returns the answer and the machine that gave it. The caller bounds the time.
+    /// Retries a request at random `hosts` until it succeeds, and returns the response and the
+    /// machine that gave it. The caller must enforce a timeout.
     pub async fn retry<T, F: Future<Output = Result<T, Status>>>(
         &self,
         what: &str,
         hosts: &[usize],
-        request: impl Fn(Line) -> F,
+        request: impl Fn(Channel) -> F,
     ) -> (T, usize) {
         loop {
             let host = hosts[self.draw(hosts.len() as u64) as usize];
-            let answer = self.attempt(request(self.line(host))).await;
-            self.world.story.event(0xe0, u64::from(answer.is_ok()), what.as_bytes());
+            let answer = self.attempt(request(self.channel(host))).await;
+            self.world.recorder.event(0xe0, u64::from(answer.is_ok()), what.as_bytes());
             match answer {
                 Ok(answer) => return (answer, host),
                 Err(status) => {
-                    self.world.story.note(|| format!("{what} at {host}: {}", status.message()));
+                    self.world.recorder.note(|| format!("{what} at {host}: {}", status.message()));
                     self.world.sleep_us(self.world.plan.tick_us).await;
                 }
             }
@@ -81,24 +82,24 @@ impl Client {
     pub async fn retry_anywhere<T, F: Future<Output = Result<T, Status>>>(
         &self,
         what: &str,
-        request: impl Fn(Line) -> F,
+        request: impl Fn(Channel) -> F,
     ) -> (T, usize) {
         self.retry(what, &self.world.hosts().collect::<Vec<_>>(), request).await
     }
 
-    /// Every keyspace, by linearizable reads through one member.
+    /// Reads every keyspace linearizably through `host`.
     pub async fn observe(&self, host: usize) -> Vec<Observed> {
-        let list = |line: Line| async move {
-            // The list is local, so the member has to be up to date first.
-            read(line.clone(), false).await?;
-            KeyspacesClient::new(line).list(own::KeyspaceListRequest::default()).await
+        let list = |channel: Channel| async move {
+            // The list is served from local state, so first make the member catch up.
+            read(channel.clone(), false).await?;
+            KeyspacesClient::new(channel).list(own::KeyspaceListRequest::default()).await
         };
         let listed = self.retry("list", &[host], list).await.0.into_inner().keyspaces;
         let default = own::Keyspace { name: DEFAULT_KEYSPACE.to_string(), ..Default::default() };
         let named = listed.into_iter().filter(|it| it.name != DEFAULT_KEYSPACE);
         let mut observed = Vec::new();
         for keyspace in [default].into_iter().chain(named) {
-            let content = |line: Line| read(line.within(&keyspace.name), false);
+            let content = |channel: Channel| read(channel.within(&keyspace.name), false);
             observed.push(Observed {
                 quota_bytes: keyspace.quota_bytes,
                 replicas: keyspace.placement.as_ref().map_or(0, |placement| placement.copies),
@@ -114,34 +115,35 @@ fn is(status: &Status, error: &ApiError) -> bool {
     status.message() == errors::row(error).1
 }
 
-/// Success, or the error which says that an earlier attempt has succeeded.
+/// Treats `error` as success, for errors which mean that an earlier attempt succeeded.
 pub fn done_or<T>(answer: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
     answer.map(drop).or_else(|status| if is(&status, error) { Ok(()) } else { Err(status) })
 }
 
-/// Sends the request without a token, and with root's if that is demanded. Also returns whether it was.
+/// Sends the request without a token, and again as root if auth is enabled. Also returns whether a
+/// token was needed.
 async fn as_root<T, F: Future<Output = Result<T, Status>>>(
-    line: Line,
-    request: impl Fn(Line) -> F,
+    channel: Channel,
+    request: impl Fn(Channel) -> F,
 ) -> Result<(T, bool), Status> {
-    match request(line.clone()).await {
+    match request(channel.clone()).await {
         Err(status) if is(&status, &ApiError::UserEmpty) => {
             let root = pb::AuthenticateRequest { name: ROOT.into(), password: ROOT.into() };
-            let token = AuthClient::new(line.clone()).authenticate(root).await?.into_inner().token;
-            Ok((request(line.with_token(Some(token))).await?, true))
+            let token = AuthClient::new(channel.clone()).authenticate(root).await?.into_inner().token;
+            Ok((request(channel.with_token(Some(token))).await?, true))
         }
         answer => Ok((answer?, false)),
     }
 }
 
-/// All keys of the default keyspace, or of the one that the line is within.
-pub async fn read(line: Line, serializable: bool) -> Result<Observed, Status> {
-    let range = |line| async move {
+/// Reads all keys of the keyspace that the channel selects, or of the default keyspace.
+pub async fn read(channel: Channel, serializable: bool) -> Result<Observed, Status> {
+    let range = |channel| async move {
         let (key, range_end) = ("\0".into(), "\0".into());
         let all = pb::RangeRequest { key, range_end, serializable, ..Default::default() };
-        KvClient::new(line).range(all).await
+        KvClient::new(channel).range(all).await
     };
-    let (answer, has_auth) = as_root(line, range).await?;
+    let (answer, has_auth) = as_root(channel, range).await?;
     let pb::RangeResponse { header, kvs, .. } = answer.into_inner();
     Ok(Observed {
         name: DEFAULT_KEYSPACE.to_string(),
@@ -153,8 +155,8 @@ pub async fn read(line: Line, serializable: bool) -> Result<Observed, Status> {
     })
 }
 
-/// Write `number` of a keyspace, which takes effect once however often it is sent. Returns the revision after it.
-pub async fn write(line: Line, number: usize, value: Bytes) -> Result<i64, Status> {
+/// Sends a keyspace's write `number` as an idempotent txn, and returns the revision after it.
+pub async fn write(channel: Channel, number: usize, value: Bytes) -> Result<i64, Status> {
     use pb::request_op::Request::{RequestDeleteRange, RequestPut};
     let (key, deleted) = keys_of(number);
     let put = |key| RequestPut(pb::PutRequest { key, value: value.clone(), ..Default::default() });
@@ -167,18 +169,18 @@ pub async fn write(line: Line, number: usize, value: Bytes) -> Result<i64, Statu
         failure: Vec::new(),
     };
     let txn = &txn;
-    let send = |line| async move { KvClient::new(line).txn(txn.clone()).await };
-    Ok(as_root(line, send).await?.0.into_inner().header.unwrap_or_default().revision)
+    let send = |channel| async move { KvClient::new(channel).txn(txn.clone()).await };
+    Ok(as_root(channel, send).await?.0.into_inner().header.unwrap_or_default().revision)
 }
 
-pub async fn compact(line: Line, revision: i64) -> Result<(), Status> {
+pub async fn compact(channel: Channel, revision: i64) -> Result<(), Status> {
     let request = pb::CompactionRequest { revision, physical: false };
-    let send = |line| async move { KvClient::new(line).compact(request).await };
-    done_or(as_root(line, send).await, &ApiError::Compacted)
+    let send = |channel| async move { KvClient::new(channel).compact(request).await };
+    done_or(as_root(channel, send).await, &ApiError::Compacted)
 }
 
-pub async fn enable_auth(line: Line) -> Result<(), Status> {
-    let mut auth = AuthClient::new(line);
+pub async fn enable_auth(channel: Channel) -> Result<(), Status> {
+    let mut auth = AuthClient::new(channel);
     let steps = async {
         let (name, password) = (ROOT.into(), ROOT.into());
         let user = pb::AuthUserAddRequest { name, password, ..Default::default() };
@@ -190,8 +192,8 @@ pub async fn enable_auth(line: Line) -> Result<(), Status> {
     done_or(steps.await, &ApiError::UserEmpty)
 }
 
-pub async fn snapshot(line: Line) -> Result<Vec<u8>, Status> {
-    let mut chunks = MaintenanceClient::new(line).snapshot(pb::SnapshotRequest {}).await?;
+pub async fn snapshot(channel: Channel) -> Result<Vec<u8>, Status> {
+    let mut chunks = MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await?;
     let mut file = Vec::new();
     while let Some(chunk) = chunks.get_mut().message().await? {
         file.extend(chunk.blob);

@@ -7,8 +7,8 @@ use super::restore::{Files, Restored, is_unchanged, is_usable};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::safety::{Checked, Violation, ensure};
-use crate::tier2::process::{Costs, Life, io};
-use crate::tier2::story::Story;
+use crate::tier2::process::{Costs, SimProcess, io};
+use crate::tier2::story::Recorder;
 use madsim::runtime::Handle;
 use quorate::backup::restore_source;
 use quorate::continuous::{
@@ -24,11 +24,12 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 const TOLERANCE_US: u64 = continuous::TOLERANCE.as_micros() as u64;
-/// An undisturbed backup covers every time from this long after a disturbance until this long before the next.
+/// The backup must cover all times from `RECOVERY_US` after one disturbance until `UPLOAD_US`
+/// before the next.
 const RECOVERY_US: u64 = 6 * SECOND;
 const UPLOAD_US: u64 = 4 * SECOND;
 
-/// An object store that takes its time, and may be down or refuse deletes.
+/// An object store that has latency, and may be down or refuse deletes.
 struct Bucket {
     objects: MemoryStore,
     client: Client,
@@ -38,12 +39,13 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Before and after each request, so that one which fails may have taken effect.
+    /// Simulates one network trip. It runs before and after each request, so a failed request may
+    /// still have taken effect.
     async fn travel(&self) -> Result<(), String> {
         let latency_us = self.client.draw(self.latency_us_max.load(Ordering::Relaxed));
         self.client.world.sleep_us(latency_us).await;
         if self.is_down.load(Ordering::Relaxed) {
-            self.client.world.story.mattered(Fault::BackupOutage);
+            self.client.world.recorder.mattered(Fault::BackupOutage);
             return Err("the object store is unreachable".to_string());
         }
         Ok(())
@@ -76,7 +78,7 @@ impl ObjectStore for Bucket {
     }
 }
 
-/// Endpoints are the machines' numbers.
+/// Connects the backup process to members. An endpoint is a machine's number.
 impl Connector for Client {
     fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>> {
         Box::pin(async { Ok(self.world.hosts().map(|host| host.to_string()).collect()) })
@@ -86,14 +88,14 @@ impl Connector for Client {
         endpoint: &'a str,
         keyspace: Option<&'a str>,
     ) -> BoxFutureRef<'a, Result<Connection, String>> {
-        let line = self.line(endpoint.parse().expect("one of `endpoints`"));
+        let channel = self.channel(endpoint.parse().expect("one of `endpoints`"));
         Box::pin(async move {
-            Ok(Connection::new(keyspace.into_iter().fold(line, |line, name| line.within(name))))
+            Ok(Connection::new(keyspace.into_iter().fold(channel, |channel, name| channel.within(name))))
         })
     }
 }
 
-struct Log(Arc<Story>);
+struct Log(Arc<Recorder>);
 
 impl Observer for Log {
     fn log(&self, message: &str) {
@@ -102,7 +104,7 @@ impl Observer for Log {
 }
 
 struct Process {
-    life: Arc<Life>,
+    sim_process: Arc<SimProcess>,
     stop: oneshot::Sender<()>,
     exited: oneshot::Receiver<()>,
 }
@@ -110,11 +112,11 @@ struct Process {
 /// A state to restore.
 #[derive(Clone, Debug)]
 pub struct Point {
-    /// `None` is the newest state of a history.
+    /// The time to restore, or `None` for the newest state of a history.
     at_us: Option<u64>,
-    /// Whether nothing disturbed the backup around that time, so that the restore has to succeed.
+    /// Whether the backup was undisturbed around `at_us`, so that the restore must succeed.
     is_covered: bool,
-    /// Chooses among the histories that qualify.
+    /// A random number that selects a history if none covers `at_us`.
     choice: usize,
 }
 
@@ -123,7 +125,7 @@ pub struct Backup {
     bucket: Arc<Bucket>,
     options: Options,
     process: Option<Process>,
-    /// The wall clock at virtual time 0.
+    /// The wall-clock time at virtual time 0.
     epoch_ms: u64,
     /// The periods in which the cluster, the process and the bucket all worked.
     undisturbed: Vec<(u64, u64)>,
@@ -160,7 +162,7 @@ impl Backup {
     }
 
     fn now_us(&self) -> u64 {
-        self.client.world.story.now_us()
+        self.client.world.recorder.now_us()
     }
 
     fn location(&self, disk: Arc<dyn Disk>) -> Location {
@@ -169,50 +171,51 @@ impl Backup {
         Location { store: self.bucket.clone(), disk, scratch: scratch.to_path_buf() }
     }
 
-    /// Starts the process unless it runs.
+    /// Starts the backup process, unless it is already running.
     pub fn start(&mut self) {
         if self.process.is_some() {
             return;
         }
-        let (world, story) = (&self.client.world, self.client.world.story.clone());
-        let number = world.lives.fetch_add(1, Ordering::Relaxed) + 1;
+        let (world, recorder) = (&self.client.world, self.client.world.recorder.clone());
+        let number = world.process_count.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Handle::current().create_node().name(format!("backup-{number}")).build();
         let costs = Costs { write_us: 0, sync_us: 0 };
-        let life = Life::new(number, 0, costs, story.clone(), node, Box::new(|| {}));
-        let io = io(&life, &MemDisk::new(number), &world.fabric, &world.plan);
+        let sim_process = SimProcess::new(number, 0, costs, recorder.clone(), node, Box::new(|| {}));
+        let io = io(&sim_process, &MemDisk::new(number), &world.fabric, &world.plan);
         self.epoch_ms = io.clock.wall_ms() - self.now_us() / MS;
         let location = self.location(io.disk);
         let backup = continuous::Backup {
             connector: Arc::new(self.client.clone()),
             clock: io.clock,
             entropy: io.entropy,
-            observer: Arc::new(Log(story.clone())),
+            observer: Arc::new(Log(recorder.clone())),
             options: self.options.clone(),
         };
         let ((stop, stopped), (exit, exited)) = (oneshot::channel(), oneshot::channel());
-        life.spawn(async move {
+        sim_process.spawn(async move {
             let outcome = continuous::run(&location, backup, async { drop(stopped.await) }).await;
-            story.note(|| format!("backup ends: {:?}", outcome.err().map(|it| it.to_string())));
+            recorder.note(|| format!("backup ends: {:?}", outcome.err().map(|it| it.to_string())));
             let _ = exit.send(());
         });
-        self.process = Some(Process { life, stop, exited });
+        self.process = Some(Process { sim_process, stop, exited });
     }
 
     pub fn kill(&mut self) {
         self.end_coverage();
-        self.process.take().map(|process| process.life.kill());
+        self.process.take().map(|process| process.sim_process.kill());
     }
 
-    /// SIGTERM.
+    /// Stops the backup process gracefully, as SIGTERM does.
     pub async fn stop(&mut self) {
         self.end_coverage();
-        if let Some(Process { life, stop, exited }) = self.process.take() {
+        if let Some(Process { sim_process, stop, exited }) = self.process.take() {
             let _ = (stop.send(()), exited.await);
-            life.kill();
+            sim_process.kill();
         }
     }
 
-    /// For a step that restores dozens of times, and would otherwise take minutes.
+    /// Removes the object store's latency. A step that restores dozens of times would otherwise
+    /// take minutes.
     pub fn remove_latency(&self) {
         self.bucket.latency_us_max.store(1, Ordering::Relaxed);
     }
@@ -237,20 +240,20 @@ impl Backup {
         Point { at_us, is_covered, choice: self.client.draw(1 << 16) as usize }
     }
 
-    /// The newest state, or any time since the first start of the process.
+    /// Picks the newest state, or a random time since the backup process first started.
     pub fn any_point(&self) -> Option<Point> {
         let (first_us, _) = *self.undisturbed.first()?;
         let at_us = first_us + self.client.draw(self.now_us() - first_us + 1);
         Some(self.point((self.client.draw(3) > 0).then_some(at_us)))
     }
 
-    /// A time every few seconds in each undisturbed period.
+    /// Returns the restore points that must succeed, one every 2.3 s in each undisturbed period.
     pub fn covered_points(&self) -> Vec<Point> {
         let times = self.undisturbed.iter().flat_map(|&(from, to)| (from..to).step_by(2_300_000));
         times.map(|at_us| self.point(Some(at_us))).filter(|point| point.is_covered).collect()
     }
 
-    /// `None` if the point is refused for a good reason.
+    /// Restores `point` onto `disk`. Returns `None` if the restore is refused for a valid reason.
     pub async fn restore(
         &self,
         point: &Point,
@@ -281,7 +284,7 @@ impl Backup {
             }
         };
         let reported_us = (prepared.report.time_ms - self.epoch_ms) * MS;
-        // The wall clock counts milliseconds.
+        // Allow for rounding, because the wall clock has millisecond resolution.
         let to_us = point.at_us.map_or(self.now_us(), |at_us| at_us + 2 * MS);
         let from_us = point.at_us.unwrap_or(reported_us).saturating_sub(TOLERANCE_US);
         let (before, shared): (_, Arc<dyn Disk>) = (Files::of(disk), Arc::new(disk.clone()));
@@ -294,7 +297,7 @@ impl Backup {
         }
     }
 
-    /// `verify` accepts a history only if its newest state can be restored.
+    /// Checks that `verify` accepts a history only if its newest state can be restored.
     pub async fn check_verify(&self, config: &RestoreConfig) -> Checked {
         let location = self.location(Arc::new(MemDisk::new(0)));
         for history in continuous::list(&location).await.unwrap_or_default() {
@@ -315,9 +318,10 @@ impl Backup {
 }
 
 impl Operator {
-    /// The process is killed or stopped, or the object store is down, while the clients go on writing.
+    /// Kills or stops the backup process, or takes the object store down, while the clients keep
+    /// writing.
     pub(super) async fn interrupt_backup(&mut self) {
-        self.world.story.fired(Fault::BackupOutage);
+        self.world.recorder.fired(Fault::BackupOutage);
         self.backup.end_coverage();
         match self.client.draw(3) {
             0 => self.backup.kill(),

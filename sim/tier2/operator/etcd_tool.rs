@@ -1,4 +1,5 @@
-//! The data directory that `etcdutl snapshot restore` writes, which a member takes over at its first start.
+//! Emulates `etcdutl snapshot restore`, whose data directory a member takes over at its first
+//! start.
 
 use super::restore::put_file;
 use prost::encoding::{bytes, uint64};
@@ -17,7 +18,8 @@ pub fn restore(snapshot: &[u8], disk: &MemDisk, config: &RestoreConfig) {
     put_file(disk, &wal_dir.join(format!("{:016x}-{:016x}.wal", 0, 0)), &wal(config));
 }
 
-/// The IDs, and one configuration change for each member.
+/// Returns an etcd WAL with the member and cluster IDs, and one configuration change for each
+/// member.
 fn wal(config: &RestoreConfig) -> Vec<u8> {
     let mut records = vec![(METADATA, message(&[(1, config.node.0), (2, config.cluster.0)], None))];
     for (member, index) in config.members.iter().zip(1..) {
@@ -35,7 +37,8 @@ fn wal(config: &RestoreConfig) -> Vec<u8> {
     file
 }
 
-/// A protobuf message of integer fields and at most one bytes field, each with its tag.
+/// Encodes a protobuf message of integer fields and at most one bytes field, each given with its
+/// tag.
 fn message(numbers: &[(u32, u64)], data: Option<(u32, Vec<u8>)>) -> Vec<u8> {
     let mut out = Vec::new();
     numbers.iter().for_each(|(tag, number)| uint64::encode(*tag, number, &mut out));

@@ -10,7 +10,8 @@ use quorate::io::{Disk, OpenMode};
 use std::path::{Path, PathBuf};
 
 const STORE: &str = "/data/member/snap/db";
-/// How far a member's store file may lag its applied state, plus how far that may lag the leader's.
+/// Maximum lag of a member's store file behind the leader: the checkpoint interval plus the
+/// replica's lag.
 const STORE_AGE_US_MAX: u64 = SECOND + REPLICA_LAG_US_MAX;
 const REPLICA_LAG_US_MAX: u64 = 500 * MS;
 const COPY_CHUNK_BYTES: usize = 32 << 10;
@@ -19,18 +20,18 @@ const COPY_CHUNK_BYTES: usize = 32 << 10;
 pub enum Kind {
     Snapshot,
     SnapshotWithMemberDown,
-    /// `member/snap/db` of a running member.
+    /// A copy of `member/snap/db` from a running member.
     StoreCopy,
-    /// The store and the WAL of a member that lost power.
+    /// A copy of the store and the WAL from a member that lost power.
     DirectoryCopy,
 }
 
 #[derive(Clone)]
 pub struct SavedFile {
     pub kind: Kind,
-    /// The state that it must hold.
+    /// The period that the saved state must belong to.
     pub window: Window,
-    /// The first is the one that a restore is given.
+    /// The path and content of each file. The first file is the one passed to the restore.
     pub contents: Vec<(PathBuf, Vec<u8>)>,
 }
 
@@ -52,7 +53,8 @@ impl Operator {
         if others.is_empty() {
             return Ok(());
         }
-        // A keyspace that loses its quorum is saved as its remaining replica has it.
+        // A keyspace that loses its quorum is saved from its remaining replica, so let the replicas
+        // catch up first.
         self.world.sleep_us(REPLICA_LAG_US_MAX).await;
         let from_us = self.now_us() - REPLICA_LAG_US_MAX;
         self.backup.end_coverage();
@@ -68,7 +70,7 @@ impl Operator {
         self.recover("a snapshot with a member down").await
     }
 
-    /// Reads the file a chunk at a time while the member writes to it, as `cp` does.
+    /// Copies the store file a chunk at a time while the member writes to it, as `cp` does.
     pub(super) async fn copy_store_file(&mut self) {
         self.world.sleep_us(STORE_AGE_US_MAX).await;
         let from_us = self.now_us() - STORE_AGE_US_MAX;
@@ -77,7 +79,8 @@ impl Operator {
             Disk::open(&disk, Path::new(STORE), OpenMode::Read).expect("a member has a store");
         let pause_us = [MS, 20 * MS, 400 * MS][self.client.draw(3) as usize];
         let (mut copy, mut chunk) = (Vec::new(), vec![0; COPY_CHUNK_BYTES]);
-        // The member may extend the file faster than it is read.
+        // Stop pausing after the initial length, because the member may extend the file faster than
+        // it is read.
         let len = file.len().expect("the disk works") as usize;
         while let read @ 1.. = file.read_at(&mut chunk, copy.len() as u64).expect("the disk works")
         {
@@ -89,7 +92,7 @@ impl Operator {
         self.keep(Kind::StoreCopy, from_us, vec![("/backup/db".into(), copy)]);
     }
 
-    /// Keeps the files of a member that was up to date when it lost power just now.
+    /// Saves the store and WAL of a member that was up to date when it lost power just now.
     pub(super) fn copy_directory(&mut self, host: usize) {
         let disk = self.disk(host);
         let contents = |path: &Path| disk.contents(path).expect("the file was listed");

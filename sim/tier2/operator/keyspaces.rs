@@ -5,7 +5,7 @@ use super::client::{self, Client};
 use super::model::{History, Keyspace, Span};
 use crate::plan::MS;
 use crate::safety::{Checked, ensure};
-use crate::tier2::rpc::Line;
+use crate::tier2::rpc::Channel;
 use crate::tier2::story::lock;
 use bytes::Bytes;
 use madsim::task::JoinHandle;
@@ -14,7 +14,7 @@ use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Few, so that names are used again.
+/// Keyspace names. There are few, so that names get reused.
 const NAMES: [&str; 3] = ["shop", "mail", "team"];
 
 pub struct Writer {
@@ -38,17 +38,17 @@ async fn write_steadily(
         if is_stopping.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let sent_us = world.story.now_us();
+        let sent_us = world.recorder.now_us();
         let value = Bytes::from(format!("{name} at {sent_us};").repeat(1 << client.draw(4)));
         let number = {
             let writes = &mut lock(&histories)[history].keyspaces[index].writes;
             writes.push((value.clone(), Span::sent(sent_us)));
             writes.len() - 1
         };
-        let write = |line: Line| client::write(line.within(&name), number, value.clone());
+        let write = |channel: Channel| client::write(channel.within(&name), number, value.clone());
         let (revision, host) = client.retry_anywhere("write", write).await;
         lock(&histories)[history].keyspaces[index].writes[number].1.acked_us =
-            Some(world.story.now_us());
+            Some(world.recorder.now_us());
         ensure!(
             revision == number as i64 + 2,
             "operator-state",
@@ -67,8 +67,8 @@ impl Operator {
         let (client, is_stopping) = (Client::new(self.world.clone(), &purpose), Arc::default());
         let writes =
             write_steadily(client, self.histories.clone(), index, Arc::clone(&is_stopping));
-        let story = self.world.story.clone();
-        let task = madsim::task::spawn(async move { story.check(writes.await) });
+        let recorder = self.world.recorder.clone();
+        let task = madsim::task::spawn(async move { recorder.check(writes.await) });
         self.writers.insert(index, Writer { is_stopping, task });
     }
 
@@ -76,7 +76,8 @@ impl Operator {
         std::mem::take(&mut self.writers).values().for_each(|writer| writer.task.abort());
     }
 
-    /// The index and the record of a keyspace that exists now; of the default one only if `or_default`.
+    /// Returns the index and record of a random existing keyspace. The default keyspace is eligible
+    /// only if `or_default` is set.
     fn any_keyspace(&self, or_default: bool) -> Option<(usize, Keyspace)> {
         let indexes: Vec<usize> =
             self.writers.keys().copied().filter(|index| or_default || *index > 0).collect();
@@ -100,7 +101,7 @@ impl Operator {
             ..Default::default()
         };
         let request = &request;
-        let create = |line| async move { KeyspacesClient::new(line).create(request.clone()).await };
+        let create = |channel| async move { KeyspacesClient::new(channel).create(request.clone()).await };
         self.client.retry_anywhere("create", create).await;
         keyspace.created.acked_us = Some(self.now_us());
         let index = self.with_history(|history| {
@@ -120,24 +121,25 @@ impl Operator {
         }
         let sent_us = self.now_us();
         let request = &own::KeyspaceDeleteRequest { name, now: true, ..Default::default() };
-        let delete = |line| async move { KeyspacesClient::new(line).delete(request.clone()).await };
+        let delete = |channel| async move { KeyspacesClient::new(channel).delete(request.clone()).await };
         self.client.retry_anywhere("delete", delete).await;
         let deleted = Span { sent_us, acked_us: Some(self.now_us()) };
         self.with_history(|history| history.keyspaces[index].deleted = Some(deleted));
-        // A member that still lists the old keyspace would pass writes for its successor to it.
+        // Make every member apply the deletion. Otherwise it could route writes for a new keyspace
+        // of the same name to the old one.
         for host in self.world.hosts() {
-            self.client.retry("read", &[host], |line| client::read(line, false)).await;
+            self.client.retry("read", &[host], |channel| client::read(channel, false)).await;
         }
     }
 
-    /// Enables auth in a named keyspace, and kills the member that has acknowledged it.
+    /// Enables auth in a named keyspace, and then crashes the member that acknowledged the change.
     pub(super) async fn enable_auth(&mut self) -> Checked {
         let unlocked = |(_, it): &(usize, Keyspace)| it.auth_enabled.is_none();
         let Some((index, keyspace)) = self.any_keyspace(false).filter(unlocked) else {
             return Ok(());
         };
         let sent_us = self.now_us();
-        let enable = |line: Line| client::enable_auth(line.within(&keyspace.name));
+        let enable = |channel: Channel| client::enable_auth(channel.within(&keyspace.name));
         let ((), host) = self.client.retry_anywhere("enable auth", enable).await;
         let enabled = Span { sent_us, acked_us: Some(self.now_us()) };
         self.with_history(|history| history.keyspaces[index].auth_enabled = Some(enabled));
@@ -150,9 +152,9 @@ impl Operator {
     pub(super) async fn compact(&mut self) {
         let Some((_, Keyspace { name, writes, .. })) = self.any_keyspace(true) else { return };
         let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
-        let compact = |line: Line| client::compact(line.within(&name), revision);
+        let compact = |channel: Channel| client::compact(channel.within(&name), revision);
         self.client.retry_anywhere("compact", compact).await;
-        // A backup that had not read that far starts again from a new snapshot.
+        // A backup that had not reached the compact revision restarts from a new snapshot.
         self.backup.end_coverage();
         self.backup.begin_coverage();
     }

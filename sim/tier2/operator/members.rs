@@ -7,7 +7,7 @@ use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::safety::{Checked, Violation};
 use crate::tier2::net::address;
-use crate::tier2::rpc::Line;
+use crate::tier2::rpc::Channel;
 use crate::tier2::world::Role;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -24,7 +24,7 @@ impl Operator {
         self.world.with(host, |machine| machine.disk.clone())
     }
 
-    /// Gives a machine without a process an empty disk.
+    /// Gives a stopped machine an empty disk.
     pub(super) fn wipe(&self, host: usize) {
         let disk = MemDisk::new(self.client.draw(u64::MAX));
         self.world.with(host, |machine| {
@@ -40,7 +40,8 @@ impl Operator {
         }
     }
 
-    /// Starts the member and returns whether its port accepts requests. A start that is refused must change no byte.
+    /// Starts the member, and returns whether it accepts requests. A refused start must leave the
+    /// disk unchanged.
     pub(super) async fn try_start(&self, host: usize) -> Result<bool, Violation> {
         let before = Files::of(&self.disk(host));
         self.world.start(host, Role::Operated);
@@ -55,14 +56,15 @@ impl Operator {
         Ok(true)
     }
 
-    /// Starts the member with the flags that are right for its disk.
+    /// Starts the member with the correct flags, and checks that the start succeeds.
     pub(super) async fn start(&self, host: usize) -> Checked {
         let has_started = self.try_start(host).await?;
         let end = self.world.with(host, |machine| machine.end.clone());
         is_usable(&format!("the directory of member {host}"), has_started, &end)
     }
 
-    /// A member's first start, in which the power may fail at any write before it serves.
+    /// Starts a member for the first time. The power may fail at a random write before it serves,
+    /// in which case it is started again.
     pub(super) async fn start_and_maybe_lose_power(&self, host: usize) -> Checked {
         if self.chance(2) {
             let disk = self.disk(host);
@@ -80,7 +82,8 @@ impl Operator {
         self.start(host).await
     }
 
-    /// Starts the member with one wrong flag, and if that is refused, with the right ones.
+    /// Starts the member with one wrong flag, and then with the correct flags if that start is
+    /// refused.
     pub(super) async fn start_carelessly(&self, host: usize) -> Checked {
         let right = self.world.with(host, |machine| machine.flags.clone());
         let mut wrong = right.clone();
@@ -90,17 +93,17 @@ impl Operator {
             _ if wrong.remove("wal-dir").is_some() => {}
             _ => drop(wrong.insert("wal-dir", WAL_DIR.to_string())),
         }
-        self.world.story.fired(Fault::WrongFlags);
-        self.world.story.note(|| format!("{host} is started with {wrong:?}"));
+        self.world.recorder.fired(Fault::WrongFlags);
+        self.world.recorder.note(|| format!("{host} is started with {wrong:?}"));
         let wal_dir = wrong.get("wal-dir").cloned();
         self.world.with(host, |machine| machine.flags = wrong);
         let has_started = self.try_start(host).await?;
         self.world.with(host, |machine| machine.flags = right);
         if !has_started {
-            self.world.story.mattered(Fault::WrongFlags);
+            self.world.recorder.mattered(Fault::WrongFlags);
             return self.start(host).await;
         }
-        // Its WAL is now where this start has put or found it.
+        // Keep this start's `--wal-dir`, because the WAL is now in that directory.
         self.world.with(host, |machine| {
             machine.flags.remove("wal-dir");
             machine.flags.extend(wal_dir.map(|dir| ("wal-dir", dir)));
@@ -125,7 +128,8 @@ impl Operator {
         self.recover("a crash").await
     }
 
-    /// After a graceful stop a member serves serializable reads without a quorum.
+    /// Stops all members gracefully, and checks that the first to restart serves serializable reads
+    /// without a quorum.
     pub(super) async fn stop_all_and_start_one(&mut self) -> Checked {
         self.check_cluster("the previous step").await?;
         self.backup.end_coverage();
@@ -139,7 +143,7 @@ impl Operator {
         }
         let first = self.client.any_host();
         self.start(first).await?;
-        let read = client::read(self.client.line(first), true).await;
+        let read = client::read(self.client.channel(first), true).await;
         is_usable(&format!("member {first} after a graceful stop"), read.is_ok(), &read.err())?;
         for host in self.world.hosts().filter(|host| *host != first) {
             self.start(host).await?;
@@ -164,29 +168,29 @@ impl Operator {
         };
         self.backup.end_coverage();
         let id = node.member_id().0;
-        let remove = |line: Line| async move {
-            // The last replica of a keyspace has to move away first.
+        let remove = |channel: Channel| async move {
+            // Drain the member first, because it may hold a keyspace's last replica.
             let drain = own::SitesRequest { member: id, drained: Some(true), zone: None };
             done_or(
-                KeyspacesClient::new(line.clone()).sites(drain).await,
+                KeyspacesClient::new(channel.clone()).sites(drain).await,
                 &ApiError::MemberNotFound,
             )?;
             let answer =
-                ClusterClient::new(line).member_remove(pb::MemberRemoveRequest { id }).await;
+                ClusterClient::new(channel).member_remove(pb::MemberRemoveRequest { id }).await;
             done_or(answer, &ApiError::MemberNotFound)
         };
         self.client.retry("remove", &others, remove).await;
         self.world.kill(host, false);
         let served = self.world.with(host, |machine| machine.served.clone());
         self.wipe(host);
-        let add = |line| async move {
+        let add = |channel| async move {
             let peer_ur_ls = vec![format!("http://{}", address(host))];
             let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
-            done_or(ClusterClient::new(line).member_add(request).await, &ApiError::PeerUrlExists)
+            done_or(ClusterClient::new(channel).member_add(request).await, &ApiError::PeerUrlExists)
         };
         self.client.retry("add", &others, add).await;
         for &other in &others {
-            self.client.retry("read", &[other], |line| client::read(line, false)).await;
+            self.client.retry("read", &[other], |channel| client::read(channel, false)).await;
         }
         self.world.with(host, |machine| {
             machine.flags.insert("initial-cluster-state", "existing".to_string());
@@ -197,7 +201,8 @@ impl Operator {
         self.recover("a join").await
     }
 
-    /// Ends a disturbance: the cluster has what it had, and the backup covers the time from here on.
+    /// Ends a disturbance: checks that the cluster has lost nothing, and expects backup coverage
+    /// from now on.
     pub(super) async fn recover(&mut self, from: &str) -> Checked {
         self.check_cluster(from).await?;
         self.backup.begin_coverage();

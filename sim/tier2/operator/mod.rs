@@ -1,11 +1,12 @@
-//! An operator who runs a cluster through backups, crashes, total losses and restores, with right and wrong flags, while
-//! clients write to several keyspaces.
+//! An operator who runs a cluster through backups, crashes, total losses and restores, with right
+//! and wrong flags, while clients write to several keyspaces.
 //!
-//! The invariant: each step yields exactly the state that it names, or fails with an error and destroys nothing. The
-//! operator has a cluster of its own, which starts after the seed's first cluster has ended.
+//! The invariant is that each step either yields exactly the state that it reports, or fails with
+//! an error and destroys nothing. The operator has its own cluster, which starts after the seed's
+//! first cluster has ended.
 //!
-//! `model` records what was written when, `client` has the requests, and `members`, `keyspaces`, `files`, `continuous`
-//! and `restore` have the steps.
+//! `model` records what was written when, `client` has the requests, and `members`, `keyspaces`,
+//! `files`, `continuous` and `restore` have the steps.
 
 mod client;
 mod continuous;
@@ -23,12 +24,12 @@ use crate::faults::Fault;
 use crate::plan::{MS, Plan, SECOND};
 use crate::safety::{Checked, broken};
 use client::Client;
-use model::{History, Window, is_named_state};
+use model::{History, Window, check_state};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 const STEPS: usize = 14;
-/// No step takes this long in a cluster whose network and disks work.
+/// Timeout for one step. No step takes this long while the network and disks work.
 const STEP_US_MAX: u64 = 120 * SECOND;
 
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +71,8 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::LoseAllAndRecreate, 1),
 ];
 
-/// The seed's limits on a cluster of one or three, without the faults that the operator does not cause itself.
+/// Derives the operator's plan: the seed's limits, one or three members, and no faults except those
+/// that the operator causes.
 pub fn plan(seed_plan: &Plan) -> Plan {
     let mut plan = seed_plan.clone();
     plan.members = if plan.stream("operator-size").chance(1, 3) { 1 } else { 3 };
@@ -89,16 +91,16 @@ pub fn self_check() {
 struct Operator {
     world: Arc<World>,
     client: Client,
-    /// The last one is the running cluster's.
+    /// The history of each cluster so far. The last one belongs to the running cluster.
     histories: Arc<Mutex<Vec<History>>>,
-    /// By the keyspace's index in the running cluster's history.
+    /// Each keyspace's writer, by the keyspace's index in the running cluster's history.
     writers: BTreeMap<usize, keyspaces::Writer>,
     files: Vec<files::SavedFile>,
     backup: continuous::Backup,
 }
 
 pub async fn run(world: Arc<World>) -> Checked {
-    world.story.fired(Fault::Operator);
+    world.recorder.fired(Fault::Operator);
     let client = Client::new(world.clone(), "operator");
     let mut operator = Operator {
         backup: continuous::Backup::new(&client),
@@ -115,13 +117,13 @@ pub async fn run(world: Arc<World>) -> Checked {
     let steps: Vec<Step> = first.into_iter().chain(drawn).chain([Step::TestBackups]).collect();
     let mut checked = Ok(());
     for step in steps {
-        world.story.event(0xe1, step as u64, &[]);
-        world.story.note(|| format!("operator: {step:?}"));
+        world.recorder.event(0xe1, step as u64, &[]);
+        world.recorder.note(|| format!("operator: {step:?}"));
         checked = match race(operator.step(step), world.sleep_us(STEP_US_MAX)).await {
             First::A(checked) => checked,
             First::B(()) => broken!("no-service", format!("{step:?} hangs\n  {}", world.states())),
         };
-        if checked.is_err() || world.story.is_broken() {
+        if checked.is_err() || world.recorder.is_broken() {
             break;
         }
     }
@@ -154,7 +156,7 @@ impl Operator {
     }
 
     fn now_us(&self) -> u64 {
-        self.world.story.now_us()
+        self.world.recorder.now_us()
     }
 
     fn chance(&self, one_in: u64) -> bool {
@@ -177,7 +179,7 @@ impl Operator {
             let window = Window { from_us, to_us: self.now_us() };
             let histories = lock(&self.histories);
             let running = &histories[histories.len() - 1..];
-            is_named_state(
+            check_state(
                 &format!("member {host} after {step}"),
                 running,
                 window,

@@ -1,7 +1,8 @@
 //! The operator's record of what its clusters have held, and when.
 //!
-//! Each keyspace has one writer, and each write is conditional on the one before, so the content of every revision is
-//! known. Values are never repeated, so a mixture of two histories matches no revision of either.
+//! Each keyspace has one writer, and each write is conditional on the one before, so the content of
+//! every revision is known. Values are never repeated, so a mixture of two histories matches no
+//! revision of either.
 
 use crate::rules::control::control;
 use crate::safety::{Checked, Violation, ensure};
@@ -11,7 +12,8 @@ use std::collections::BTreeMap;
 /// The key whose version is the number of writes.
 pub const COUNT: &str = "count";
 
-/// A state is of this period if it has everything acknowledged before `from_us`, and nothing sent after `to_us`.
+/// A period of time. A state belongs to it if the state has every write acknowledged before
+/// `from_us`, and none sent after `to_us`.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
     pub from_us: u64,
@@ -26,7 +28,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Of what a cluster began with.
+    /// The span of data that a cluster had from its start.
     pub const INITIAL: Span = Span { sent_us: 0, acked_us: Some(0) };
 
     pub fn sent(now_us: u64) -> Span {
@@ -40,7 +42,7 @@ impl Span {
     }
 }
 
-/// Key, value and the revision that wrote it.
+/// A key, its value and its mod revision.
 pub type Row = (Bytes, Bytes, i64);
 
 /// A keyspace as a client has read it.
@@ -48,7 +50,7 @@ pub type Row = (Bytes, Bytes, i64);
 pub struct Observed {
     pub name: String,
     pub quota_bytes: u64,
-    /// 0 is on every member.
+    /// The replica count, where 0 means every member.
     pub replicas: u64,
     pub has_auth: bool,
     pub revision: i64,
@@ -64,11 +66,11 @@ pub struct Keyspace {
     pub created: Span,
     pub deleted: Option<Span>,
     pub auth_enabled: Option<Span>,
-    /// The first one makes revision 2.
+    /// The value and span of each write. The first write creates revision 2.
     pub writes: Vec<(Bytes, Span)>,
 }
 
-/// The key that write `number` puts besides `COUNT`, and the one that it deletes.
+/// Returns the key that write `number` puts besides `COUNT`, and the key that it deletes, if any.
 pub fn keys_of(number: usize) -> (Bytes, Option<Bytes>) {
     let key = |number| Bytes::from(format!("key-{number:04}"));
     (key(number), (number % 3 == 2).then(|| key(number - 2)))
@@ -103,7 +105,8 @@ impl Keyspace {
         self.created.is_certain(window) && !self.deleted.is_some_and(|it| it.is_possible(window))
     }
 
-    /// This keyspace as a new cluster would begin with it, if `observed` is a state that it had in the window.
+    /// Checks that this keyspace had the state `observed` during `window`, and returns that state
+    /// as the initial keyspace of a new cluster.
     fn explain(&self, window: Window, observed: &Observed) -> Result<Keyspace, String> {
         if !self.created.is_possible(window) || self.deleted.is_some_and(|it| it.is_certain(window))
         {
@@ -157,8 +160,8 @@ impl History {
         self.began_us <= window.to_us && self.ended_us.is_none_or(|ended| ended >= window.from_us)
     }
 
-    /// The keyspaces of a new cluster, if `observed` is a state of this one in the window. Only keyspaces that were
-    /// reported as `missing` may be left out.
+    /// Checks that this cluster had the state `observed` during `window`, and returns the initial
+    /// keyspaces of a new cluster. Only keyspaces reported as `missing` may be absent.
     pub fn explain(
         &self,
         window: Window,
@@ -186,8 +189,9 @@ impl History {
     }
 }
 
-/// What `step` has yielded is a state that one of the histories had in the window. Returns its keyspaces.
-pub fn is_named_state(
+/// Checks that `observed`, the result of `step`, is a state that one of the histories had during
+/// `window`. Returns the keyspaces of that state.
+pub fn check_state(
     step: &str,
     histories: &[History],
     window: Window,
@@ -205,7 +209,7 @@ pub fn is_named_state(
     Ok(Vec::new())
 }
 
-/// Checker self-test: each way of spoiling a good observation is noticed.
+/// Checker self-test, in which each corruption of a valid observation must be detected.
 pub fn self_check() {
     let mut keyspace = Keyspace::new("a", Span::INITIAL);
     let write = |at| (Bytes::from(format!("{at}")), Span { sent_us: at, acked_us: Some(at + 1) });
@@ -221,7 +225,7 @@ pub fn self_check() {
     let history = [History { began_us: 0, ended_us: None, keyspaces: vec![keyspace.clone()] }];
     let check = |observed: &[Observed]| -> Checked {
         let window = Window { from_us: 25, to_us: 30 };
-        is_named_state("a restore", &history, window, observed, &[]).map(drop)
+        check_state("a restore", &history, window, observed, &[]).map(drop)
     };
     for wrong in [
         vec![],
@@ -231,6 +235,6 @@ pub fn self_check() {
         vec![Observed { quota_bytes: 1, ..at(3) }],
         vec![Observed { has_auth: true, ..at(3) }],
     ] {
-        control("operator-state", |spoilt| if spoilt { check(&wrong) } else { check(&[at(3)]) });
+        control("operator-state", |corrupt| if corrupt { check(&wrong) } else { check(&[at(3)]) });
     }
 }

@@ -4,7 +4,7 @@ use super::Operator;
 use super::continuous::Point;
 use super::files::{Kind, SavedFile};
 use super::members::WAL_DIR;
-use super::model::{History, Keyspace, Observed, Span, Window, is_named_state};
+use super::model::{History, Keyspace, Observed, Span, Window, check_state};
 use super::{client, etcd_tool};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND, everything};
@@ -24,10 +24,10 @@ use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How long a member that was restored from another backup than its peers is watched.
+/// How long to monitor a member that was restored from a different backup than its peers.
 const ODD_MEMBER_US: u64 = 8 * SECOND;
 
-/// Every file of a disk.
+/// The contents of all files on a disk.
 #[derive(PartialEq, Eq)]
 pub struct Files(BTreeMap<PathBuf, Option<Vec<u8>>>);
 
@@ -52,12 +52,12 @@ pub fn is_usable(what: &str, is_accepted: bool, error: &dyn Debug) -> Checked {
 
 /// Checker self-tests.
 pub fn self_check() {
-    control("operator-refused", |spoilt| is_usable("a snapshot", !spoilt, &()));
-    control("refusal-destroys", |spoilt| {
+    control("operator-refused", |corrupt| is_usable("a snapshot", !corrupt, &()));
+    control("refusal-destroys", |corrupt| {
         let disk = MemDisk::new(1);
         put_file(&disk, Path::new("/data/db"), b"precious");
         let before = Files::of(&disk);
-        disk.overwrite("/data/db", 0, if spoilt { b"P" } else { b"p" });
+        disk.overwrite("/data/db", 0, if corrupt { b"P" } else { b"p" });
         is_unchanged("a start", &before, &disk)
     });
 }
@@ -73,21 +73,21 @@ pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
     written.expect("the disk works");
 }
 
-/// What the operator restores from.
+/// A backup that the operator can restore from.
 #[derive(Clone)]
 enum Source {
     File(SavedFile),
     Continuous(Point),
 }
 
-/// What a restore says that it has done.
+/// The report of a successful restore, with the period that its state must belong to.
 pub struct Restored {
     pub what: String,
     pub window: Window,
     pub report: RestoreReport,
 }
 
-/// The keyspaces of a restored store, read without starting a member on it.
+/// Reads the keyspaces of a restored store, without starting a member on it.
 fn observe_store(disk: &MemDisk) -> Vec<Observed> {
     let path = Path::new("/data/member/snap/db");
     let store = Store::open_to_read(Arc::new(disk.clone()), path, StoreOptions::default());
@@ -126,7 +126,7 @@ impl Operator {
         config
     }
 
-    /// `None` if the file is refused for a good reason.
+    /// Restores a saved file onto `disk`. Returns `None` if the file is refused for a valid reason.
     fn restore_file(
         &self,
         file: &SavedFile,
@@ -166,7 +166,8 @@ impl Operator {
         Ok(Some(Restored { what, window: file.window, report }))
     }
 
-    /// Restores onto `disk` and checks the result. Returns the keyspaces of the new cluster, unless it is refused.
+    /// Restores onto `disk` and checks the result. Returns the new cluster's keyspaces, or `None`
+    /// if the restore is refused.
     async fn restore(
         &self,
         source: &Source,
@@ -183,8 +184,8 @@ impl Operator {
         let reported: Vec<i64> = report.keyspaces.iter().map(|it| it.revision).collect();
         ensure!(found == reported, "operator-state", "{what} yields {found:?} and says {report:?}");
         let missing: Vec<String> = report.missing.into_iter().map(|it| it.name).collect();
-        self.world.story.mattered(Fault::Operator);
-        is_named_state(&what, &lock(&self.histories), window, &observed, &missing).map(Some)
+        self.world.recorder.mattered(Fault::Operator);
+        check_state(&what, &lock(&self.histories), window, &observed, &missing).map(Some)
     }
 
     fn any_source(&self) -> Option<Source> {
@@ -194,7 +195,8 @@ impl Operator {
         }
     }
 
-    /// Cuts the power everywhere and empties every disk. Half of the time the next cluster gets the same ID.
+    /// Cuts the power everywhere and empties every disk. Half of the time the next cluster gets the
+    /// same ID.
     async fn lose_all(&mut self) {
         self.abort_writers();
         self.backup.end_coverage();
@@ -218,7 +220,8 @@ impl Operator {
         lock(&self.histories).push(History { began_us: self.now_us(), ended_us: None, keyspaces });
     }
 
-    /// The cluster is back. Half of the time it overtakes the old one's revisions before the backup sees it.
+    /// Checks the new cluster, and restarts the writers and the backup. With `is_backup_late`, the
+    /// cluster gets time to overtake the old cluster's revisions before the backup sees it.
     async fn resume(&mut self, from: &str, is_backup_late: bool) -> Checked {
         self.check_cluster(from).await?;
         (0..self.with_history(|history| history.keyspaces.len()))
@@ -263,7 +266,8 @@ impl Operator {
         self.lose_all().await;
         let Some(source) = self.any_source() else { return self.recreate().await };
         let other = self.any_source().filter(|_| self.chance(2));
-        // As the manual says: a running process may still add to the backup, or take back its last two seconds.
+        // Stop the backup first, as the manual requires: a running process may still add to the
+        // backup, or retract its last two seconds.
         if [Some(&source), other.as_ref()]
             .iter()
             .any(|it| matches!(it, Some(Source::Continuous(_))))
@@ -309,10 +313,10 @@ impl Operator {
         let (disk, config) = (self.disk(host), self.restore_config(host, wal_dir));
         let restored = match source {
             Source::File(file) if file.kind == Kind::Snapshot && self.chance(2) => {
-                self.world.story.fired(Fault::Takeover);
-                self.world.story.mattered(Fault::Takeover);
+                self.world.recorder.fired(Fault::Takeover);
+                self.world.recorder.mattered(Fault::Takeover);
                 etcd_tool::restore(&file.contents[0].1, &disk, &config);
-                // The takeover must yield what our own tool does.
+                // The takeover must yield the same state as Quorate's own restore.
                 self.restore(source, &MemDisk::new(1), &config).await?
             }
             _ => self.restore(source, &disk, &config).await?,
@@ -322,17 +326,18 @@ impl Operator {
         Ok(restored)
     }
 
-    /// A member that was left empty, or restored from another backup, may serve only if it has its peers' state.
+    /// Returns whether a member that was left empty, or restored from another backup, serves reads.
+    /// If it does, it must have its peers' state.
     async fn is_accepted_by_its_peers(&self, host: usize) -> Result<bool, Violation> {
-        self.world.story.fired(Fault::MixedRestore);
+        self.world.recorder.fired(Fault::MixedRestore);
         let from_us = self.now_us();
         while self.now_us() < from_us + ODD_MEMBER_US {
-            if client::read(self.client.line(host), true).await.is_ok() {
+            if client::read(self.client.channel(host), true).await.is_ok() {
                 return self.check_cluster("a restore from two backups").await.map(|()| true);
             }
             self.world.sleep_us(100 * MS).await;
         }
-        self.world.story.mattered(Fault::MixedRestore);
+        self.world.recorder.mattered(Fault::MixedRestore);
         Ok(false)
     }
 

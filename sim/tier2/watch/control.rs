@@ -1,4 +1,4 @@
-//! Negative controls of what a watcher of whole servers is told.
+//! Checker self-tests for the watchers of the `servers` tier.
 
 use super::Watcher;
 use crate::model::Model;
@@ -9,7 +9,7 @@ use quorate::types::command::PutRequest;
 use quorate::types::{Command, KeyRange, Term};
 use std::sync::atomic::AtomicI64;
 
-/// A key is written at revisions 2 and 3.
+/// Returns a model in which one key is written at revisions 2 and 3.
 fn model() -> Model {
     let mut model = Model::default();
     for value in ["a", "b"] {
@@ -19,8 +19,9 @@ fn model() -> Model {
     model
 }
 
-/// Told of everything up to there.
-fn judged(done: i64, revision: i64, events: &[i64]) -> Checked {
+/// Checks a response with header `revision` and events at the revisions in `events`, for a watcher
+/// that has received everything up to `done`.
+fn check_against_model(done: i64, revision: i64, events: &[i64]) -> Checked {
     let (range, done) = (KeyRange::single("k"), AtomicI64::new(done));
     let watcher = Watcher { range, done, ..Watcher::default() };
     let event = |at: &i64| mvccpb::Event {
@@ -34,17 +35,17 @@ fn judged(done: i64, revision: i64, events: &[i64]) -> Checked {
         }),
         ..Default::default()
     };
-    let told = pb::WatchResponse {
+    let response = pb::WatchResponse {
         header: Some(pb::ResponseHeader { revision, ..Default::default() }),
         events: events.iter().map(event).collect(),
         ..Default::default()
     };
-    watcher.judged(&model(), 0, &told).map(drop)
+    watcher.check_against_model(&model(), 0, &response).map(drop)
 }
 
 pub fn self_check() {
-    control("watch-future", |spoilt| judged(3, if spoilt { 4 } else { 3 }, &[]));
-    control("watch-gap", |spoilt| judged(if spoilt { 2 } else { 3 }, 3, &[]));
-    control("watch-events", |spoilt| judged(1, 3, if spoilt { &[3] } else { &[2, 3] }));
-    control("watch-order", |spoilt| judged(1, 3, if spoilt { &[3, 2] } else { &[2, 3] }));
+    control("watch-future", |corrupt| check_against_model(3, if corrupt { 4 } else { 3 }, &[]));
+    control("watch-gap", |corrupt| check_against_model(if corrupt { 2 } else { 3 }, 3, &[]));
+    control("watch-events", |corrupt| check_against_model(1, 3, if corrupt { &[3] } else { &[2, 3] }));
+    control("watch-order", |corrupt| check_against_model(1, 3, if corrupt { &[3, 2] } else { &[2, 3] }));
 }
