@@ -1,4 +1,4 @@
-//! Alarms: which are raised, and what they refuse at apply.
+//! Alarms: raising and clearing them, and rejecting commands while they are raised.
 
 use super::apply::Write;
 use super::check::quota_cost;
@@ -12,8 +12,9 @@ use std::sync::Arc;
 /// The raised alarms, by member.
 pub(super) type Alarms = BTreeSet<(NodeId, AlarmKind)>;
 
-/// Whether the raised alarms refuse a command. CORRUPT stops everything that changes keys or
-/// leases; NOSPACE stops only what adds data, so that an operator can make room.
+/// Returns the error with which the raised alarms reject `command`, if any. CORRUPT blocks every
+/// command that changes keys or leases. NOSPACE blocks only commands that add data, so that an
+/// operator can still free space.
 pub(super) fn refused(alarms: &Alarms, command: &Command) -> Option<ApiError> {
     let raised = |kind| alarms.iter().any(|alarm| alarm.1 == kind);
     let changes_data =
@@ -24,7 +25,7 @@ pub(super) fn refused(alarms: &Alarms, command: &Command) -> Option<ApiError> {
     (raised(AlarmKind::NoSpace) && quota_cost(command) > 0).then_some(ApiError::NoSpace)
 }
 
-/// The raised alarms of one kind, or all.
+/// Returns the raised alarms of `kind`, or all of them if `kind` is `None`.
 pub(super) fn list(alarms: &Alarms, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
     alarms.iter().filter(|alarm| kind.is_none_or(|k| k == alarm.1)).copied().collect()
 }
@@ -35,7 +36,7 @@ impl Write<'_> {
         request: &AlarmRequest,
     ) -> Result<Vec<(NodeId, AlarmKind)>, StorageError> {
         let keyspace = &mut *self.keyspace;
-        // etcd's "NONE" names no alarm: only Get knows it.
+        // etcd's alarm type NONE names no alarm, and is meaningful only for Get.
         let pair = request.kind.map(|kind| (request.member, kind));
         match (request.action, pair) {
             (AlarmAction::Get, _) => Ok(list(&keyspace.alarms, request.kind)),

@@ -1,4 +1,4 @@
-//! Apply: one command in, its outcome out.
+//! Applies a committed command to a keyspace and returns its outcome.
 
 use super::alarm;
 use super::hash::Digest;
@@ -12,7 +12,7 @@ use crate::types::command::Command;
 use crate::types::reply::{Event, EventKind, KeyValue, Reply};
 use crate::types::{ApiError, LeaseId, LogIndex, Revision, StorageError, Term};
 
-/// Where in the log a command stands.
+/// The position of a command in the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApplyContext {
     pub index: LogIndex,
@@ -24,21 +24,22 @@ pub struct ApplyContext {
 pub struct Applied {
     /// An error means that nothing was written.
     pub reply: Result<Reply, ApiError>,
-    /// The ranges of a txn, in order: read them to complete its reply, or drop them.
+    /// Range reads that the command deferred, in order. The caller runs them to complete the reply,
+    /// or drops them if no client is waiting.
     pub late: Vec<LateRange>,
-    /// The newest revision after the command: the response header's.
+    /// The keyspace's revision after the command, for the response header.
     pub revision: i64,
-    /// Every change in (main, sub) order. `prev_kv` is the key's version before the change's
-    /// main revision (etcd's rule: what an earlier change of the same revision made is no
-    /// previous version), where known.
+    /// One event per change, in (main, sub) order. Where `prev_kv` is set, it is the key's version
+    /// before the change's main revision. As in etcd, an earlier change within that revision does
+    /// not count as a previous version.
     pub events: Vec<Event>,
     pub lease_changes: Vec<LeaseChange>,
     pub alarm_changed: bool,
-    /// What members must do about the tokens they remember.
+    /// Changes that each member must make to its cache of auth tokens.
     pub tokens: Vec<TokenChange>,
 }
 
-/// What the leader's expiry clock has to know.
+/// A change to a lease that the leader's expiry timers must reflect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
     Granted {
@@ -48,14 +49,14 @@ pub enum LeaseChange {
     Revoked {
         id: LeaseId,
     },
-    /// 0 clears: the full TTL counts again.
+    /// Sets the remaining TTL. 0 clears the checkpoint, so that the full TTL applies again.
     Checkpoint {
         id: LeaseId,
         remaining_seconds: i64,
     },
 }
 
-/// Why a read failed: the client's fault, or the disk's.
+/// Why a request failed: it was rejected, or storage failed.
 #[derive(Debug)]
 pub enum ReadError {
     Api(ApiError),
@@ -74,17 +75,21 @@ impl From<StorageError> for ReadError {
 }
 
 impl Keyspace {
-    /// Applies one committed command. Deterministic: the same commands in the same order give
-    /// the same outcomes on every node. The caller applies each entry once, in order.
+    /// Applies one committed command. Deterministic: the same commands in the same order give the
+    /// same outcomes on every node. The caller applies each entry once, in order.
     ///
-    /// An `Err` is the disk's fault and leaves the keyspace half-changed: the member stops.
+    /// An `Err` is a storage failure and leaves the keyspace partly updated, so the member must
+    /// stop.
     #[cfg(any(test, feature = "inside"))]
     pub fn apply(&mut self, command: &Command, at: &ApplyContext) -> Result<Applied, StorageError> {
         self.apply_for(None, command, at)
     }
 
-    /// As `apply`, on somebody's behalf: what the users and roles of this point of the log do not
-    /// permit is refused.
+    /// Applies one committed command on behalf of `caller`. The command is rejected unless the
+    /// users and roles at this log index permit it.
+    ///
+    /// An `Err` is a storage failure and leaves the keyspace partly updated, so the member must
+    /// stop.
     pub fn apply_for(
         &mut self,
         caller: Option<&Caller>,
@@ -112,7 +117,7 @@ impl Keyspace {
     }
 }
 
-/// One command being applied: where its changes go and what they add up to.
+/// The state of one command while it is applied: the keyspace, and the outcome collected so far.
 pub(super) struct Write<'a> {
     pub keyspace: &'a mut Keyspace,
     /// The main revision that the next change gets.
@@ -180,8 +185,8 @@ impl<'a> Write<'a> {
                 Reply::LeaseCheckpoint
             }
             Command::Alarm(request) => Reply::Alarm(self.alarm(request)?),
-            Command::Load(piece) => {
-                self.load(piece, at)?;
+            Command::Load(chunk) => {
+                self.load(chunk, at)?;
                 Reply::Load
             }
             Command::Auth(command) => self.auth(command, at.index)?,
@@ -216,7 +221,7 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Ends the transaction being written: what follows gets a main revision of its own.
+    /// Ends the current revision, so that the next change gets a new main revision.
     pub fn end_revision(&mut self) {
         if self.sub > 0 {
             self.main += 1;
@@ -224,19 +229,19 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// The newest revision as ranges and headers inside the command see it.
+    /// Returns the latest revision as seen by ranges and response headers within the command.
     pub fn visible_revision(&self) -> i64 {
         if self.sub > 0 { self.main } else { self.main - 1 }
     }
 
-    /// Stores a new version of a key over its head `old`, and makes its event.
+    /// Stores a new version of a key on top of its latest version `old`, and emits the event.
     pub fn store(&mut self, old: Option<&Record>, new: &NewRecord<'_>) -> Result<(), StorageError> {
         assert!(
             new.revision == Revision::new(self.main, self.sub),
             "a change takes the next revision"
         );
         let prev_kv = match old {
-            // Before this revision, even if that has changed the key already.
+            // Use the version before this revision, even if this revision already changed the key.
             Some(old) if self.keyspace.want_prev_kv => {
                 self.keyspace.key_value_at(old.clone(), self.main - 1)?
             }
@@ -248,7 +253,7 @@ impl<'a> Write<'a> {
         Ok(())
     }
 
-    /// The same at whatever revision it has, and without an event.
+    /// Stores a new version of a key at the revision given in `new`, without emitting an event.
     pub fn store_record(
         &mut self,
         old: Option<&Record>,
@@ -258,15 +263,16 @@ impl<'a> Write<'a> {
         let record = Record::encode(new, old, keyspace.state.compact_revision);
         let live = record.is_live();
         keyspace.by_rev.put(&revision_key(record.revision), record.raw().clone(), live)?;
-        keyspace.by_key.put(new.key, record.head(), live, old.is_some_and(Record::is_live))?;
+        keyspace.by_key.put(new.key, record.index_entry(), live, old.is_some_and(Record::is_live))?;
         keyspace.changes += 1;
         self.digest.change(&record);
         Ok(record)
     }
 }
 
-/// The event of a change; a delete's has only the key and the revision. What creates a key has
-/// nothing before it, even where the same revision has just deleted one (etcd's `IsCreateEvent`).
+/// Builds the watch event for a change. A delete event has only the key and the revision. An event
+/// that creates a key has no `prev_kv`, even if the key was deleted earlier in the same revision
+/// (etcd's `IsCreateEvent`).
 pub(super) fn event_of(record: &Record, prev_kv: Option<KeyValue>) -> Event {
     if record.tombstone() {
         let kv = KeyValue {

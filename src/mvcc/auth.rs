@@ -1,4 +1,4 @@
-//! Users and roles within the keyspace: what they permit at apply, and where they are stored.
+//! Connects `auth` to a keyspace: checks permissions, and stores users and roles in the META tree.
 
 use super::apply::{ReadError, Write};
 use super::key::META_AUTH;
@@ -12,8 +12,8 @@ use crate::types::{LeaseId, LogIndex};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::sync::Arc;
 
-/// The key in the META tree of a row of users and roles.
-pub(super) fn stored(row: &[u8]) -> Bytes {
+/// Returns the META tree key under which an auth row is stored.
+pub(super) fn auth_row_key(row: &[u8]) -> Bytes {
     let mut key = BytesMut::with_capacity(1 + row.len());
     key.put_u8(META_AUTH);
     key.put_slice(row);
@@ -32,7 +32,7 @@ impl Keyspace {
 }
 
 impl KeyspaceView {
-    /// Whether a caller may read a txn that writes nothing.
+    /// Checks that `caller` may run a read-only txn.
     pub fn permits_txn(&self, caller: Option<&Caller>, txn: &TxnRequest) -> Result<(), ReadError> {
         let keys = |id: LeaseId| attached(self.lease_key_tree(), id);
         Ok(self.auth().check_txn(caller, txn, &keys)??)
@@ -48,7 +48,7 @@ impl Write<'_> {
         let done = Arc::make_mut(&mut self.keyspace.auth).apply(command, index)?;
         for (row, value) in done.rows {
             self.digest.row(&row, value.as_deref());
-            let row = stored(&row);
+            let row = auth_row_key(&row);
             match value {
                 Some(value) => self.keyspace.meta.put(&row, value, true)?,
                 None => self.keyspace.meta.remove(&row)?,

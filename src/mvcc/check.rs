@@ -1,4 +1,4 @@
-//! Checks that need no state: done before a request is proposed or read.
+//! Request validation that needs no state. It runs before a request is proposed or read.
 
 use crate::types::ApiError;
 use crate::types::KeyRange;
@@ -27,8 +27,9 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
     check_key(&request.range.key)
 }
 
-/// Sizes and keys of every level, then the duplicate-key rule for both branches. `ops_max` is
-/// what one level may have in its longest list; nested levels get what that list leaves.
+/// Validates the sizes and keys at every nesting level of a txn, then checks both branches for
+/// duplicate keys. `ops_max` limits the length of the longest list (compare, success or failure). A
+/// nested txn's limit is `ops_max` minus that length.
 pub fn check_txn(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
     check_txn_shape(txn, ops_max)?;
     written_by(&txn.success)?;
@@ -41,15 +42,15 @@ pub fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, RequestOp::Range(_)))
 }
 
-/// What a command is taken to add to the store, in etcd's estimate. What adds nothing costs 0 and
-/// always fits the quota; an alarm for want of space refuses everything else (`alarm`).
+/// Returns etcd's estimate of the bytes that a command adds to the store. A command that adds
+/// nothing costs 0 and always fits the quota. A NOSPACE alarm rejects all other commands.
 pub fn quota_cost(command: &Command) -> u64 {
     match command {
         Command::Put(request) => put_cost(request),
         Command::LeaseGrant { .. } => 64,
-        Command::Load(piece) => {
-            let versions = piece.versions.iter().map(|version| version.cost_bytes());
-            (versions.sum::<usize>() + 64 * piece.leases.len()) as u64
+        Command::Load(chunk) => {
+            let versions = chunk.versions.iter().map(|version| version.cost_bytes());
+            (versions.sum::<usize>() + 64 * chunk.leases.len()) as u64
         }
         Command::Txn(txn) => txn_cost(txn),
         _ => 0,
@@ -96,13 +97,15 @@ fn check_txn_shape(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Half-open key intervals, merged where they meet, so that a hostile txn stays n log n.
+/// A set of half-open key intervals. Adjacent and overlapping intervals are merged, so that
+/// checking even a hostile txn takes O(n log n).
 #[derive(Default)]
 struct Intervals(BTreeMap<Bytes, Bytes>);
 
 impl Intervals {
-    /// etcd takes the end literally here: one zero byte is no "everything from", so that such a
-    /// delete covers nothing. Clients that mix it with puts rely on being let through.
+    /// Adds a delete's range. etcd takes the range end literally in this check: `"\0"` does not
+    /// mean "to the last key", so such a delete covers nothing. Clients rely on being able to
+    /// combine it with puts.
     fn insert_range(&mut self, range: &KeyRange) {
         let end = if range.is_single() {
             let mut end = range.key.to_vec();
@@ -136,9 +139,9 @@ impl Intervals {
     }
 }
 
-/// The keys that a list of operations may put and delete, or `DuplicateKey` when one key could
-/// be written twice in a way etcd refuses. The order of the three passes is part of the rule:
-/// a nested put inside a *later* sibling's nested delete is let through.
+/// Returns the keys that `ops` may put and the ranges that they may delete, or `DuplicateKey` if a
+/// key could be written twice in a way that etcd rejects. The order of the three passes matters: a
+/// nested put is accepted even if a *later* sibling's nested delete covers it.
 fn written_by(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Intervals), ApiError> {
     let mut deletes = Intervals::default();
     let mut puts = BTreeSet::new();
@@ -214,7 +217,7 @@ mod tests {
         assert_eq!(check(vec![put("ab"), delete("a", "b")]), dup);
         assert_eq!(check(vec![put("b"), delete("a", "b")]), Ok(()));
         assert_eq!(check(vec![delete("a", "c"), delete("b", "d")]), Ok(()));
-        // Then and else of one nested txn may share a key, siblings may not.
+        // The two branches of one nested txn may put the same key, but sibling txns may not.
         assert_eq!(check(vec![nested(vec![put("a")], vec![put("a")])]), Ok(()));
         assert_eq!(
             check(vec![nested(vec![put("a")], vec![]), nested(vec![], vec![put("a")])]),
@@ -222,19 +225,19 @@ mod tests {
         );
         assert_eq!(check(vec![nested(vec![put("a")], vec![]), put("a")]), dup);
         assert_eq!(check(vec![nested(vec![put("a")], vec![]), delete("a", "")]), dup);
-        // A nested delete is seen by later puts, not by earlier nested ones.
+        // A nested delete conflicts with later puts, but not with earlier nested puts.
         let (p, d) = (|| nested(vec![put("a")], vec![]), || nested(vec![delete("a", "")], vec![]));
         assert_eq!(check(vec![p(), d()]), Ok(()));
         assert_eq!(check(vec![d(), p()]), dup);
         assert_eq!(check(vec![d(), put("a")]), dup);
-        // The two branches of the outer txn are separate worlds.
+        // The two branches of the outer txn are checked separately.
         let txn = TxnRequest {
             compare: vec![],
             success: vec![put("a")],
             failure: vec![put("a"), delete("b", "")],
         };
         assert_eq!(check_txn(&txn, 128), Ok(()));
-        // "Everything from" is taken literally, as etcd does.
+        // As in etcd, the range end "\0" is taken literally.
         assert_eq!(check(vec![delete("a", "\0"), put("b")]), Ok(()));
     }
 
@@ -243,7 +246,7 @@ mod tests {
         let many = |n: usize| (0..n).map(|_| delete("x", "")).collect::<Vec<_>>();
         assert_eq!(check(many(128)), Ok(()));
         assert_eq!(check(many(129)), Err(ApiError::TooManyOps));
-        // The nested level gets what the outer's longest list leaves.
+        // A nested txn's limit is reduced by the length of the outer txn's longest list.
         assert_eq!(check(vec![nested(many(127), vec![])]), Ok(()));
         assert_eq!(check(vec![nested(many(128), vec![])]), Err(ApiError::TooManyOps));
         let compare = Compare {

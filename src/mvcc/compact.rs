@@ -1,25 +1,26 @@
-//! Compaction: logical at apply, physical in small steps.
+//! Compaction: logical when the command is applied, physical in small background steps.
 //!
-//! At apply a compaction only moves the compact revision: from then on older reads are refused.
-//! The removal walks the by-revision tree over the revisions since the last compaction, nothing
-//! else: each record names the version that it replaced (drop it), and a tombstone before the
-//! compact revision goes itself, with its key's head. What was left before that window had been
-//! the newest version of its key then, and goes exactly when a record in the window replaced it.
-//! So the work is proportional to what was written, not to what is stored.
+//! Applying a compaction only advances the compact revision, after which older reads are rejected.
+//! Physical removal then scans the by-revision tree, but only over the revisions since the previous
+//! compaction. Each record in that window names the version that it replaced, which is removed. A
+//! tombstone below the compact revision is removed too, along with its key's index entry. A version
+//! that survived the previous compaction was its key's latest at that time, so it is obsolete
+//! exactly if a record in the window replaced it. The work is therefore proportional to the data
+//! written, not to the data stored.
 //!
 //! ```text
 //!   2 a=1   3 b=1   4 a=2 ←2   5 b✝ ←3   6 c=1   7 a=3 ←4        compact at 6:
-//!   scan    4: drop 2    5: drop 3, drop 5 and b's head    6: nothing     left: 4 6 7
+//!   scan    4: drop 2    5: drop 3, drop 5 and b's index entry    6: nothing     left: 4 6 7
 //! ```
 //!
-//! What a round of the scan has found goes in the order of revisions: the versions that a thousand
-//! writes have replaced lie all over the tree, and so each of its leaves is changed once. What is left in
-//! them is put together (`btree/pack.rs`).
+//! The scan works in rounds. The obsolete versions are scattered over the tree, so each round
+//! collects them and removes them in revision order, which changes each leaf only once. The leaves
+//! are then repacked (`btree/pack.rs`).
 //!
 //! A tombstone exactly at the compact revision stays until the next compaction, so that a watch
-//! from there sees the delete. The scan's position is in the META tree with everything else of
-//! one checkpoint: after a restart it goes on from where that checkpoint stood. A round that was not
-//! complete begins anew: of two versions the older one has gone first, so none is forgotten.
+//! starting there sees the delete. The scan position is checkpointed in the META tree together with
+//! the data, and the scan resumes from it after a restart. An incomplete round starts over. That
+//! misses nothing, because a version is always removed before the record that names it.
 
 use super::apply::ReadError;
 use super::key::revision_key;
@@ -27,32 +28,32 @@ use super::keyspace::Keyspace;
 use super::record::Record;
 use crate::types::{ApiError, Revision, StorageError};
 
-/// Versions that one round removes: 16 bytes each.
+/// Maximum number of versions that one round removes. Each takes 16 bytes of memory.
 const ROUND_VERSIONS: usize = 1 << 20;
 
-/// A stretch of the scan, and what it has found to remove.
+/// One round of physical compaction: a part of the scan, and the obsolete versions found in it.
 #[derive(Debug)]
-pub(super) struct Round {
-    /// Still scanning.
-    is_open: bool,
-    /// In the end the newest first: they are taken from the back.
-    found: Vec<Revision>,
-    /// Where the scan goes on; `None` when it has reached its target.
+pub(super) struct CompactionRound {
+    /// Whether the round is still scanning. Removal starts afterwards.
+    is_scanning: bool,
+    /// Versions to remove. Sorted newest first when scanning ends, and popped from the back.
+    obsolete: Vec<Revision>,
+    /// The next revision to scan, or `None` once the scan has passed the compact revision.
     next: Option<Revision>,
 }
 
-impl Round {
-    fn new(from: Revision) -> Round {
-        Round { is_open: true, found: Vec::new(), next: Some(from) }
+impl CompactionRound {
+    fn new(from: Revision) -> CompactionRound {
+        CompactionRound { is_scanning: true, obsolete: Vec::new(), next: Some(from) }
     }
-    fn close(&mut self) {
-        self.is_open = false;
-        self.found.sort_unstable_by(|a, b| b.cmp(a));
+    fn finish_scan(&mut self) {
+        self.is_scanning = false;
+        self.obsolete.sort_unstable_by(|a, b| b.cmp(a));
     }
 }
 
 impl Keyspace {
-    /// The logical part, at apply.
+    /// Advances the compact revision. `compact_step` removes the obsolete versions later.
     pub(super) fn compact(&mut self, revision: i64) -> Result<(), ReadError> {
         let state = &mut self.state;
         if revision <= state.compact_revision {
@@ -61,7 +62,7 @@ impl Keyspace {
         if revision > state.revision {
             return Err(ApiError::FutureRevision.into());
         }
-        // Tombstones exactly at the older target were kept; now they are to be seen again.
+        // The previous compaction kept tombstones at exactly its revision, so scan them again.
         if state.compact_revision >= 0 {
             let older = Revision::new(state.compact_revision, 0);
             state.compact_scan = state.compact_scan.min(older);
@@ -73,47 +74,47 @@ impl Keyspace {
         Ok(())
     }
 
-    /// The newest compact revision whose removals are all done; −1 before the first.
+    /// Returns the latest compact revision whose physical removal is complete, or −1 if none is.
     pub fn compacted_revision(&self) -> i64 {
         self.state.compacted
     }
 
-    /// Whether `compact_step` has something to do.
+    /// Whether `compact_step` has work to do.
     pub fn compaction_pending(&self) -> bool {
         self.state.compacted < self.state.compact_revision
     }
 
-    /// Versions of keys held, tombstones included.
+    /// Returns the number of stored key versions, including tombstones.
     pub fn versions(&self) -> u64 {
         self.by_rev.len()
     }
 
-    /// Looks at, or removes, up to `budget` records of those that the compact revision has made
-    /// unreachable. Returns whether more is left. Never changes a reply, a feed or a hash.
+    /// Advances physical compaction by scanning or removing up to `budget` records. Returns whether
+    /// work remains. Never affects a reply, a feed or a hash.
     pub fn compact_step(&mut self, budget: usize) -> Result<bool, StorageError> {
         if !self.compaction_pending() {
             return Ok(false);
         }
-        let mut round = self.round.take().unwrap_or_else(|| Round::new(self.state.compact_scan));
+        let mut round = self.round.take().unwrap_or_else(|| CompactionRound::new(self.state.compact_scan));
         let mut left = budget.max(1);
-        if round.is_open {
-            left -= self.look(&mut round, left)?;
+        if round.is_scanning {
+            left -= self.scan_round(&mut round, left)?;
         }
-        let first = round.found.last().copied().filter(|_| !round.is_open);
+        let first = round.obsolete.last().copied().filter(|_| !round.is_scanning);
         let mut last = None;
-        while !round.is_open
+        while !round.is_scanning
             && left > 0
-            && let Some(revision) = round.found.pop()
+            && let Some(revision) = round.obsolete.pop()
         {
             self.remove_version(revision)?;
             last = Some(revision);
             left -= 1;
         }
         if let (Some(first), Some(last)) = (first, last) {
-            // Versions only come at the end: nothing else would fill the gaps.
+            // This tree only grows at its right edge, so no insert would ever fill the gaps.
             self.by_rev.pack(&revision_key(first), &revision_key(last));
         }
-        if round.is_open || !round.found.is_empty() {
+        if round.is_scanning || !round.obsolete.is_empty() {
             self.round = Some(round);
             return Ok(true);
         }
@@ -126,24 +127,24 @@ impl Keyspace {
         Ok(round.next.is_some())
     }
 
-    /// Goes on with the scan for up to `budget` records; how many there were.
-    fn look(&self, round: &mut Round, budget: usize) -> Result<usize, StorageError> {
+    /// Scans up to `budget` records for obsolete versions, and returns the number scanned.
+    fn scan_round(&self, round: &mut CompactionRound, budget: usize) -> Result<usize, StorageError> {
         let target = self.state.compact_revision;
         let view = self.by_rev.view();
         let mut cursor = view.cursor();
-        cursor.seek(&revision_key(round.next.expect("an open round goes on somewhere")))?;
+        cursor.seek(&revision_key(round.next.expect("a scanning round has a position")))?;
         for seen in 0..=budget {
             let record = cursor.next()?.map(|(_, value, _)| Record::decode(value)).transpose()?;
             let record = record.filter(|record| record.revision.main <= target);
             round.next = record.as_ref().map(|record| record.revision);
-            if record.is_none() || round.found.len() >= ROUND_VERSIONS {
-                round.close();
+            if record.is_none() || round.obsolete.len() >= ROUND_VERSIONS {
+                round.finish_scan();
                 return Ok(seen);
             }
             if let Some(record) = record.filter(|_| seen < budget) {
-                round.found.extend(record.parent());
+                round.obsolete.extend(record.parent());
                 if record.tombstone() && record.revision.main < target {
-                    round.found.push(record.revision);
+                    round.obsolete.push(record.revision);
                 }
             }
         }
@@ -155,7 +156,7 @@ impl Keyspace {
         self.changes += 1;
         if !item.live {
             let tombstone = Record::decode(item.value)?;
-            if self.head(tombstone.key())?.is_some_and(|head| head.revision == revision) {
+            if self.latest_version(tombstone.key())?.is_some_and(|latest| latest.revision == revision) {
                 self.by_key.remove(tombstone.key())?;
             }
         }

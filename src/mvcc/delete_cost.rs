@@ -10,10 +10,10 @@ use crate::types::command::{Command, RequestOp};
 use crate::types::{KeyRange, LeaseId, StorageError};
 
 const LEAF_BYTES: u64 = 8 << 10;
-/// The leaves at the edges of a range and the paths above them.
+/// Fixed cost of a range: the leaves at its edges and the paths above them.
 const RANGE_BYTES: u64 = 3 * LEAF_BYTES;
 
-/// A tombstone and a head, each in a leaf that may be half full.
+/// Cost of one key: a tombstone and an index entry, each in a leaf that may be half full.
 fn key_bytes(key: &[u8]) -> u64 {
     4 * (key.len() as u64 + 64)
 }
@@ -25,18 +25,19 @@ pub struct Deletion {
     leases: Vec<LeaseId>,
 }
 
-/// What a deletion needs, as far as it was counted.
+/// The estimated disk space for a deletion. The counts are partial if they reached the limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeleteCost {
-    /// Counting stops once this exceeds the limit and there is more than one key.
+    /// Estimated bytes. Counting stops once this exceeds the limit and more than one key was
+    /// counted.
     pub bytes: u64,
     pub keys: u64,
-    /// How many of the first keys fit into half of the limit.
+    /// Number of leading keys whose cost fits in half of the limit.
     pub keys_in_half: u64,
 }
 
 impl Deletion {
-    /// `None` if the command deletes no key.
+    /// Returns the keys that `command` may delete, or `None` if it deletes none.
     pub fn of(command: &Command) -> Option<Deletion> {
         let mut deletion = Deletion::default();
         match command {
@@ -58,13 +59,14 @@ impl Deletion {
         }
     }
 
-    /// The cost of deleting single keys, which needs no look at the keyspace. `None` for ranges and leases.
+    /// Returns the cost in bytes without reading the keyspace, if only single keys are deleted.
+    /// Returns `None` for ranges and leases.
     pub fn cost_of_single_keys(&self) -> Option<u64> {
         let is_single = self.leases.is_empty() && self.ranges.iter().all(KeyRange::is_single);
         is_single.then(|| self.ranges.iter().map(|it| RANGE_BYTES + key_bytes(&it.key)).sum())
     }
 
-    /// More than any deletion costs in a keyspace that takes `held_bytes`.
+    /// Returns an upper bound on the cost of any deletion in a keyspace of `held_bytes` bytes.
     pub fn cost_at_most(held_bytes: u64) -> u64 {
         held_bytes.saturating_mul(8).saturating_add(RANGE_BYTES)
     }
@@ -73,7 +75,8 @@ impl Deletion {
 struct Counter {
     cost: DeleteCost,
     limit: u64,
-    /// What is left of the tree whose leaves are changed in no particular order.
+    /// Bytes not yet charged of the tree in which the deleted keys are scattered. Each key is
+    /// charged one leaf of that tree, until the whole tree has been charged.
     scattered_left: u64,
 }
 
@@ -86,30 +89,31 @@ impl Counter {
         self.cost.keys_in_half += u64::from(self.cost.bytes <= self.limit / 2);
     }
 
-    fn is_over(&self) -> bool {
+    fn exceeds_limit(&self) -> bool {
         self.cost.bytes > self.limit && self.cost.keys > 1
     }
 }
 
 impl Keyspace {
-    /// Counts what `deletion` needs, up to about `limit` bytes.
+    /// Estimates the disk space that `deletion` needs, and stops counting at about `limit` bytes.
     pub fn delete_cost(&self, deletion: &Deletion, limit: u64) -> Result<DeleteCost, StorageError> {
-        // Keys of a range are scattered over the leases, and keys of a lease over the key tree.
+        // A range's keys are scattered over the lease-keys tree, and a lease's keys over the by-key
+        // tree.
         let by_key = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
         let scattered_left =
             if deletion.leases.is_empty() { self.lease_keys.bytes() } else { by_key };
         let mut counter = Counter { cost: DeleteCost::default(), limit, scattered_left };
-        let mut heads = self.by_key.parts()[0].view().cursor();
+        let mut index_cursor = self.by_key.parts()[0].view().cursor();
         for range in deletion.ranges.iter().filter(|range| !range.is_empty_range()) {
-            heads.seek(&range.key)?;
+            index_cursor.seek(&range.key)?;
             let is_inside = |key: &[u8]| match range.is_single() {
                 true => key == range.key,
                 false => range.is_from_key() || key < &range.end[..],
             };
             // Tombstones between live keys are copied with their leaves.
             let mut passed = RANGE_BYTES;
-            while !counter.is_over()
-                && let Some((key, _, live)) = heads.next()?
+            while !counter.exceeds_limit()
+                && let Some((key, _, live)) = index_cursor.next()?
                 && is_inside(&key)
             {
                 if live {
@@ -123,7 +127,7 @@ impl Keyspace {
         for &lease in &deletion.leases {
             let prefix = lease_key(lease);
             attachments.seek(&prefix)?;
-            while !counter.is_over()
+            while !counter.exceeds_limit()
                 && let Some((key, _, _)) = attachments.next()?
                 && key.starts_with(&prefix)
             {
@@ -133,14 +137,15 @@ impl Keyspace {
         Ok(counter.cost)
     }
 
-    /// What the expiry of all leases would need. Nobody can refuse that.
+    /// Estimates the bytes needed if all leases expired. An expiry cannot be rejected.
     pub fn expiry_cost(&self) -> u64 {
         let keys = self.lease_keys.len();
         let by_key: u64 = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
         2 * self.lease_keys.bytes() + 64 * keys + by_key.min(keys * LEAF_BYTES)
     }
 
-    /// Releases the roots that paged lists have pinned. They only save time, and keep pages from being reused.
+    /// Releases the roots pinned by paginated lists. Pins are only an optimization, and they keep
+    /// pages from being reused.
     pub fn release_pins(&self) {
         self.pins.expire(u64::MAX);
     }

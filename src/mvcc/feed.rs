@@ -2,33 +2,33 @@
 
 use super::apply::{ReadError, event_of};
 use super::key::revision_key;
-use super::range::{Reads, Versions};
+use super::range::{TreeReader, Versions};
 use super::record::Record;
 use super::view::KeyspaceView;
 use crate::types::reply::{Event, KeyValue};
 use crate::types::{ApiError, Revision, StorageError};
 use std::sync::Arc;
 
-/// All wanted events of one revision.
+/// The events of one revision that passed the key filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeedRevision {
     pub revision: i64,
     pub events: Arc<[Event]>,
 }
 
-/// A stretch of the feed.
+/// The events of a range of revisions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Feed {
     pub revisions: Vec<FeedRevision>,
-    /// The first revision that was not looked at.
+    /// The first revision that has not been read.
     pub next: i64,
 }
 
 impl KeyspaceView {
-    /// The changes of revisions `from..=until` to wanted keys, in order; whole revisions only.
-    /// Stops early after the revision in which more than `records_max` records or `bytes_max`
-    /// bytes of events have been seen. Previous values are filled where asked for and not
-    /// compacted. A start below the compact revision is refused as compacted.
+    /// Returns the changes in revisions `from..=until` to the keys that `wanted` accepts, in order
+    /// and in whole revisions. Stops early after the revision that reaches `records_max` scanned
+    /// records or `bytes_max` bytes of events. With `prev_kv`, events include previous values that
+    /// are not compacted. Fails with `Compacted` if `from` is below the compact revision.
     pub fn feed(
         &self,
         from: i64,
@@ -82,15 +82,15 @@ fn flush(feed: &mut Feed, revision: i64, events: &mut Vec<Event>) {
     }
 }
 
-/// What an event costs in a budget counted in bytes.
+/// Returns the approximate size of an event in bytes, for buffer accounting.
 pub(super) fn event_bytes(event: &Event) -> usize {
     let kv = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
     32 + kv(&event.kv) + event.prev_kv.as_ref().map_or(0, kv)
 }
 
-impl Reads {
-    /// Of the compact revision itself only what the compaction keeps is in the feed, removed
-    /// already or not.
+impl TreeReader {
+    /// Whether a record appears in the feed. At the compact revision, only the records that the
+    /// compaction keeps appear, regardless of how far physical removal has progressed.
     fn in_feed(&self, record: &Record) -> Result<bool, StorageError> {
         if record.revision.main > self.compact_revision {
             return Ok(true);
@@ -98,7 +98,7 @@ impl Reads {
         self.is_newest_at(record, self.compact_revision)
     }
 
-    /// What the key was one revision earlier, unless that is compacted.
+    /// Returns the key's version one revision before `record`, unless that revision is compacted.
     fn prev_kv(&self, record: &Record) -> Result<Option<KeyValue>, StorageError> {
         let before = record.revision.main - 1;
         if before < self.compact_revision || record.parent().is_none() {

@@ -1,9 +1,9 @@
-//! Hashes: the running one that compares replicas, and etcd's HashKV.
+//! The running state hash, which is used to compare replicas, and etcd's HashKV.
 
 use super::apply::{LeaseChange, ReadError};
 use super::history;
-use super::range::{Reads, Versions};
-use super::record::{Record, Scan, put_varint};
+use super::range::{TreeReader, Versions};
+use super::record::{Record, VarintReader, put_varint};
 use super::view::KeyspaceView;
 use crate::btree::Cursor;
 use crate::types::command::AlarmKind;
@@ -13,14 +13,15 @@ use crate::types::{ApiError, LogIndex, StorageError};
 use std::collections::VecDeque;
 use std::hash::Hasher;
 
-/// Newest hashes kept one by one: replicas that are close together compare these.
+/// Number of recent entries whose hashes are all kept, for comparing closely spaced replicas.
 const RECENT_MAX: usize = 64;
-/// Of older ones, the first of each span of this many log indexes is kept.
+/// Sampling interval for older hashes: the first hash in each span of this many log indexes is
+/// kept.
 const SPAN: u64 = 64;
-/// Spans kept: 4,096 entries, a few heartbeats at full speed.
+/// Number of sampled hashes kept. They cover 4,096 entries, or a few heartbeats at full load.
 const SPANS_MAX: usize = 64;
 
-/// The running hash after each applied entry, as far back as replicas may lag and still compare.
+/// State hashes at recent and sampled log indexes, so that a lagging replica can still be compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HashRing {
     recent: VecDeque<(LogIndex, u64)>,
@@ -40,7 +41,7 @@ impl HashRing {
         push(&mut self.recent, (index, hash), RECENT_MAX);
     }
 
-    /// The same state at `index` of another log: what earlier indexes meant is forgotten.
+    /// Assigns the current hash to `index` of a new Raft log, and drops the hashes of the old log.
     pub fn rebase(&mut self, index: LogIndex) {
         let hash = self.current();
         self.recent = VecDeque::from([(index, hash)]);
@@ -54,8 +55,8 @@ impl HashRing {
         find(&self.recent).or_else(|| find(&self.sampled))
     }
 
-    /// Spans begun after `index`.
-    pub fn sampled_behind(&self, index: LogIndex) -> Vec<(LogIndex, u64)> {
+    /// Returns the sampled hashes at log indexes greater than `index`.
+    pub fn sampled_after(&self, index: LogIndex) -> Vec<(LogIndex, u64)> {
         let first = self.sampled.partition_point(|pair| pair.0 <= index);
         self.sampled.range(first..).copied().collect()
     }
@@ -77,7 +78,7 @@ impl HashRing {
         }
     }
 
-    pub fn decode(scan: &mut Scan<'_>) -> Option<HashRing> {
+    pub fn decode(scan: &mut VarintReader<'_>) -> Option<HashRing> {
         let mut rings = [const { VecDeque::new() }; 2];
         for (ring, max) in rings.iter_mut().zip([RECENT_MAX, SPANS_MAX]) {
             let count = usize::try_from(scan.varint()?).ok()?;
@@ -103,9 +104,9 @@ fn push(ring: &mut VecDeque<(LogIndex, u64)>, pair: (LogIndex, u64), max: usize)
     ring.push_back(pair);
 }
 
-/// Folds one command and its outcome into the running hash: what was written in full, of the
-/// reply enough to notice that replicas answered differently. Only values that follow from the
-/// log go in, never a layout, so that members of two builds agree.
+/// Mixes one command's outcome into the running state hash: all data written, and enough of the
+/// reply to detect replicas that answered differently. It hashes only values determined by the Raft
+/// log, never a storage layout, so that members running different builds agree.
 pub(super) struct Digest(FixedHasher);
 
 impl Digest {
@@ -128,7 +129,7 @@ impl Digest {
         self.number(record.version as u64);
         self.number(record.lease.0 as u64);
         self.0.write(record.key());
-        self.0.write(record.value_bytes().expect("a new record is whole"));
+        self.0.write(record.value_bytes().expect("a new record contains its value"));
     }
 
     pub fn lease(&mut self, change: &LeaseChange) {
@@ -142,7 +143,7 @@ impl Digest {
         self.number(seconds as u64);
     }
 
-    /// A row of users and roles, stored or removed.
+    /// Hashes an auth row that was stored or, if `value` is `None`, removed.
     pub fn row(&mut self, key: &[u8], value: Option<&[u8]>) {
         self.number(u64::from(value.is_some()));
         for bytes in [Some(key), value].into_iter().flatten() {
@@ -204,7 +205,7 @@ impl Digest {
         self.number(u64::from(txn.succeeded));
         for reply in &txn.replies {
             match reply {
-                // What it shows follows from the state, and is read only where somebody waits.
+                // A deferred range follows from the state, and is read only on the client's member.
                 ReplyOp::Late { revision } => self.number(*revision as u64),
                 ReplyOp::Range { .. } => unreachable!("apply leaves ranges to the reader"),
                 ReplyOp::Put { reply, .. } => self.prev(reply.prev_kv.as_slice()),
@@ -216,7 +217,7 @@ impl Digest {
     }
 }
 
-/// Numbers of their own: the order of `ApiError`'s variants may change, a hash must not.
+/// Returns a stable number for an error, so that reordering `ApiError` cannot change a hash.
 fn error_code(error: &ApiError) -> u64 {
     match error {
         ApiError::KeyNotFound => 1,
@@ -232,7 +233,7 @@ fn error_code(error: &ApiError) -> u64 {
     }
 }
 
-/// What HashKV answers.
+/// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     pub hash: u32,
@@ -241,37 +242,37 @@ pub struct HashKv {
 }
 
 impl KeyspaceView {
-    /// Begins etcd's HashKV at a revision (0 or less: the newest): a CRC-32C over the history up to
-    /// it in etcd's own encoding. The same on every member that has the revision and the same
-    /// compact revision, whatever its background removal has done. Reads all of the history.
+    /// Starts etcd's HashKV at `revision` (0 means the latest): a CRC-32C over the history up to
+    /// that revision, in etcd's encoding. Members that have the revision and the same compact
+    /// revision get the same hash, regardless of the progress of physical compaction. Reads the
+    /// whole history.
     pub fn read_hash(&self, revision: i64) -> Result<HashRead, ApiError> {
-        // Unlike a range, a hash takes a negative revision literally: before the first one, where
-        // there is nothing.
+        // Unlike a range, HashKV takes a negative revision literally, and hashes an empty history.
         let at = if revision < 0 { revision } else { self.reads().resolve(revision)? };
         let crc = crc32c::crc32c(b"key");
         Ok(HashRead { view: self.clone(), at, cursor: None, keep_at: None, crc })
     }
 
-    /// The hash at once.
+    /// Computes HashKV at `revision` in a single call.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
         let hash = self.read_hash(revision)?.turn(usize::MAX)?;
-        Ok(hash.expect("there is an end"))
+        Ok(hash.expect("an unlimited step budget runs to completion"))
     }
 }
 
-/// A hash under way.
+/// A HashKV computation in progress.
 #[derive(Debug)]
 pub struct HashRead {
     view: KeyspaceView,
     at: i64,
     cursor: Option<Cursor>,
-    /// See `Reads::keep_revision`; looked for when it is needed.
+    /// The result of `TreeReader::keep_revision`, computed on first use.
     keep_at: Option<i64>,
     crc: u32,
 }
 
 impl HashRead {
-    /// Goes on for `steps` records; then the hash.
+    /// Hashes up to `steps` more records. Returns the hash once all records are done.
     pub fn turn(&mut self, steps: usize) -> Result<Option<HashKv>, StorageError> {
         let reads = self.view.reads();
         let (at, compact_revision) = (self.at, reads.compact_revision);
@@ -311,10 +312,10 @@ impl HashRead {
     }
 }
 
-impl Reads {
-    /// Of the versions at or below the compact revision, etcd hashes those that are the newest
-    /// of their key at the hash revision; when no key is live there, it leaves out nothing that
-    /// the compaction itself has kept.
+impl TreeReader {
+    /// Returns the revision that selects the old versions to hash. Of the versions at or below the
+    /// compact revision, etcd hashes those that are their key's latest at the hash revision `at`.
+    /// If no key is live at `at`, it hashes all versions that the compaction kept.
     fn keep_revision(&self, at: i64) -> Result<i64, StorageError> {
         let any_live =
             if at == self.revision { self.by_key.live() > 0 } else { self.any_live_at(at)? };
@@ -324,19 +325,19 @@ impl Reads {
     fn any_live_at(&self, at: i64) -> Result<bool, StorageError> {
         let mut cursor = self.by_key.cursor();
         cursor.seek(b"\0")?;
-        while let Some((key, head, _)) = cursor.next()? {
-            if self.find_at(Record::decode_head(key, head)?, at)?.is_some_and(|r| !r.tombstone()) {
+        while let Some((key, index_entry, _)) = cursor.next()? {
+            if self.find_at(Record::decode_index_entry(key, index_entry)?, at)?.is_some_and(|r| !r.tombstone()) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Whether a record is what its key was at the end of revision `main`.
+    /// Whether `record` was its key's latest version at the end of revision `main`.
     pub(super) fn is_newest_at(&self, record: &Record, main: i64) -> Result<bool, StorageError> {
         let Some(item) = self.by_key.get(record.key())? else { return Ok(false) };
-        let head = Record::decode_head(record.key().clone(), item.value)?;
-        let newest = self.find_at(head, main)?;
+        let latest = Record::decode_index_entry(record.key().clone(), item.value)?;
+        let newest = self.find_at(latest, main)?;
         Ok(newest.is_some_and(|newest| newest.revision == record.revision))
     }
 }

@@ -1,52 +1,53 @@
-//! The newest head of each key while a keyspace is put together, in any order in and sorted out.
+//! An in-memory map from each key to the index entry of its latest version, used during an import.
+//! Keys arrive in any order and are drained in sorted order.
 //!
-//! There can be millions, most of them a few dozen bytes: keys and heads lie one after the other in
-//! blocks, and a table says where. A head that is replaced leaves its bytes behind. What goes over all keys
-//! goes by `places`, which is nearly the order in memory; the table's order is none.
+//! There can be millions of entries, most of a few dozen bytes, so keys and entries are packed into
+//! large blocks and located through a hash table. A replaced entry's bytes are not reclaimed.
+//! Passes over all keys iterate `places`, which is nearly in memory order, unlike the hash table.
 
 use crate::types::map::{HashTable, SecretState};
 use std::hash::BuildHasher;
 
 const BLOCK_BYTES: usize = 1 << 20;
-/// What a key costs beside its bytes, in the table and while it is sorted.
+/// Memory overhead per key in bytes, for the hash table and for sorting.
 const PLACE_COST: usize = 60;
 
 #[derive(Debug)]
-pub(super) struct Heads {
+pub(super) struct IndexEntries {
     secret: SecretState,
-    /// The hash of each key, and which of `places` is its.
+    /// Each key's hash and its index in `places`.
     table: HashTable<(u64, u32)>,
     places: Vec<Place>,
     blocks: Vec<Vec<u8>>,
     bytes: usize,
 }
 
-/// Where a key begins; its head is right after it.
+/// The location of a key in `blocks`. Its index entry follows it directly.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     block: u32,
     at: u32,
     key_bytes: u32,
-    head_bytes: u32,
+    entry_bytes: u32,
 }
 
-/// What `find` learns of a key, for the `set` that follows it.
+/// The result of `find`, which saves the following `set` a second lookup.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
+pub(super) struct Lookup {
     hash: u64,
     nth: Option<u32>,
 }
 
 fn size(len: usize) -> u32 {
-    u32::try_from(len).expect("keys, heads and a run are bounded")
+    u32::try_from(len).expect("keys, index entries and runs are smaller than 4 GiB")
 }
 
-impl Heads {
-    pub fn new(secret: SecretState) -> Heads {
-        Heads { secret, table: HashTable::new(), places: Vec::new(), blocks: Vec::new(), bytes: 0 }
+impl IndexEntries {
+    pub fn new(secret: SecretState) -> IndexEntries {
+        IndexEntries { secret, table: HashTable::new(), places: Vec::new(), blocks: Vec::new(), bytes: 0 }
     }
 
-    /// What they take of memory, about.
+    /// Returns the approximate memory use in bytes.
     pub fn cost_bytes(&self) -> usize {
         self.bytes + PLACE_COST * self.places.len()
     }
@@ -54,22 +55,23 @@ impl Heads {
     fn key(&self, place: Place) -> &[u8] {
         &self.blocks[place.block as usize][place.at as usize..][..place.key_bytes as usize]
     }
-    fn head(&self, place: Place) -> &[u8] {
+    fn index_entry(&self, place: Place) -> &[u8] {
         let at = place.at as usize + place.key_bytes as usize;
-        &self.blocks[place.block as usize][at..][..place.head_bytes as usize]
+        &self.blocks[place.block as usize][at..][..place.entry_bytes as usize]
     }
 
-    /// The head of a key, if it has one.
-    pub fn find(&self, key: &[u8]) -> (Found, Option<&[u8]>) {
+    /// Looks up `key`. Returns the argument for `set`, and the key's index entry if it has one.
+    pub fn find(&self, key: &[u8]) -> (Lookup, Option<&[u8]>) {
         let hash = self.secret.hash_one(key);
         let is_same = |&(_, nth): &(u64, u32)| self.key(self.places[nth as usize]) == key;
         let nth = self.table.find(hash, is_same).map(|(_, nth)| *nth);
-        (Found { hash, nth }, nth.map(|nth| self.head(self.places[nth as usize])))
+        (Lookup { hash, nth }, nth.map(|nth| self.index_entry(self.places[nth as usize])))
     }
 
-    /// Sets the head of the key that was `found`, with nothing changed since.
-    pub fn set(&mut self, found: Found, key: &[u8], head: &[u8]) {
-        let all = key.len() + head.len();
+    /// Sets the index entry of `key`. `found` must come from `find(key)`, with no change since
+    /// then.
+    pub fn set(&mut self, found: Lookup, key: &[u8], index_entry: &[u8]) {
+        let all = key.len() + index_entry.len();
         if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < all) {
             self.blocks.push(Vec::with_capacity(all.max(BLOCK_BYTES)));
         }
@@ -79,10 +81,10 @@ impl Heads {
             block: size(nth),
             at: size(block.len()),
             key_bytes: size(key.len()),
-            head_bytes: size(head.len()),
+            entry_bytes: size(index_entry.len()),
         };
         block.extend_from_slice(key);
-        block.extend_from_slice(head);
+        block.extend_from_slice(index_entry);
         self.bytes += all;
         match found.nth {
             Some(nth) => self.places[nth as usize] = place,
@@ -94,7 +96,7 @@ impl Heads {
         }
     }
 
-    /// Hands each key and its head to `take`, in the order of keys, and forgets them all.
+    /// Passes each key and its index entry to `take` in key order, then clears the map.
     pub fn drain<E>(
         &mut self,
         mut take: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
@@ -107,8 +109,8 @@ impl Heads {
             common = Some(&before[..same]);
         }
         let skipped = common.map_or(0, <[u8]>::len);
-        // With the eight bytes that come after what all keys begin with: mostly they tell two keys apart
-        // without a look at them.
+        // Sort by the eight bytes after the common prefix first. They decide most comparisons
+        // without reading the keys.
         let first = |key: &[u8]| {
             let mut first = [0; 8];
             let rest = &key[skipped..];
@@ -121,9 +123,9 @@ impl Heads {
         let order = |place: Place| self.key(place);
         sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| order(a.1).cmp(order(b.1))));
         for (_, place) in sorted {
-            take(self.key(place), self.head(place))?;
+            take(self.key(place), self.index_entry(place))?;
         }
-        *self = Heads::new(self.secret);
+        *self = IndexEntries::new(self.secret);
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
-//! The history as etcd stores it: what HashKV covers, and what a backup holds.
+//! Encodes the history in etcd's storage format, which HashKV hashes and snapshots contain.
 //!
 //! ```text
 //! key     main (8, big endian)  _  sub (8, big endian)  [t for a tombstone]
-//! value   an mvccpb.KeyValue in canonical form: fields ascending, zeros left out;
-//!         a tombstone's has the user's key alone; a version of no key has nothing
+//! value   an mvccpb.KeyValue in canonical form: fields ascending, zero fields omitted;
+//!         only the user key for a tombstone; empty for a version of the empty key
 //! ```
 
 use super::record::{Record, put_varint};
@@ -21,7 +21,7 @@ pub(super) fn put_key(revision: Revision, is_tombstone: bool, out: &mut Vec<u8>)
     }
 }
 
-/// How long what `put_value` adds is.
+/// Returns the number of bytes that `put_value` appends.
 fn value_bytes(record: &Record, value: &[u8]) -> usize {
     if record.key().is_empty() {
         return 0;
@@ -65,46 +65,47 @@ pub(super) fn put_value(record: &Record, value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The whole history, version by version.
+/// A cursor over all stored versions, in revision order.
 #[derive(Debug)]
 pub struct HistoryRead {
     cursor: Cursor,
-    /// The newest revision told so far.
-    told: i64,
+    /// The highest revision returned so far.
+    last_returned: i64,
     revision: i64,
 }
 
 impl KeyspaceView {
-    /// The file that the history is read from.
+    /// Returns the path of the store file that holds the history.
     pub fn store_path(&self) -> &std::path::Path {
         self.reads().by_rev.store_path()
     }
 
-    /// Begins to read the history, versions included that a compaction has yet to remove.
+    /// Starts reading the history, including versions that a pending compaction has yet to remove.
     pub fn read_history(&self) -> Result<HistoryRead, StorageError> {
         let mut cursor = self.reads().by_rev.cursor_once();
         cursor.seek_first()?;
         // An empty store is at revision 1.
-        Ok(HistoryRead { cursor, told: 1, revision: self.revision() })
+        Ok(HistoryRead { cursor, last_returned: 1, revision: self.revision() })
     }
 }
 
-/// A version's value, to be measured or written. That of a version of no key may be missing.
+/// The value of one history row, not yet encoded. It has no record if the row only marks skipped
+/// revisions.
 #[derive(Debug)]
 pub struct HistoryValue(Option<Record>);
 
 impl HistoryValue {
     fn parts(&self) -> Option<(&Record, &[u8])> {
         let record = self.0.as_ref()?;
-        Some((record, record.value_bytes().expect("it was there when the version was read")))
+        Some((record, record.value_bytes().expect("the value was checked when the version was read")))
     }
 
-    /// How long it is.
+    /// Returns the encoded length in bytes.
     pub fn size(&self) -> usize {
         self.parts().map_or(0, |(record, value)| value_bytes(record, value))
     }
 
-    /// Appends it.
+    /// Appends the encoded value to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         if let Some((record, value)) = self.parts() {
             put_value(record, value, out);
@@ -113,17 +114,18 @@ impl HistoryValue {
 }
 
 impl HistoryRead {
-    /// Replaces `key` by the next version's and returns its value; `None` at the end.
+    /// Overwrites `key` with the next row's key and returns its value, or `None` at the end.
     ///
-    /// A store of before may have skipped revisions without a version that says so: it is told here.
+    /// A store written by an older release may have skipped revisions without storing a marker
+    /// version. In that case a final marker row is generated.
     pub fn next(&mut self, key: &mut Vec<u8>) -> Result<Option<HistoryValue>, StorageError> {
         key.clear();
         let Some((_, stored, _)) = self.cursor.next()? else {
-            if self.told >= self.revision {
+            if self.last_returned >= self.revision {
                 return Ok(None);
             }
             put_key(Revision::new(self.revision, 0), false, key);
-            self.told = self.revision;
+            self.last_returned = self.revision;
             return Ok(Some(HistoryValue(None)));
         };
         let record = Record::decode(stored)?;
@@ -137,7 +139,7 @@ impl HistoryRead {
             ));
         }
         put_key(record.revision, record.tombstone(), key);
-        self.told = record.revision.main;
+        self.last_returned = record.revision.main;
         Ok(Some(HistoryValue(Some(record))))
     }
 }

@@ -1,19 +1,19 @@
-//! A keyspace put together from its history, as a backup has it.
+//! Builds a keyspace from the history in a backup.
 //!
-//! Versions come in the order of revisions and go straight into the by-revision tree. The by-key tree
-//! wants the newest of each key in the order of keys: those are collected in memory and, whenever there
-//! are too many, written aside as a sorted run; at the end the runs are merged. So memory is bounded,
-//! and every page is written in order, whatever the size.
+//! Versions arrive in revision order and go straight into the by-revision tree. The by-key tree
+//! needs the latest version of each key in key order, so its entries go through an external sort:
+//! they are collected in memory, spilled as a sorted run when they grow too large, and merged at
+//! the end. Memory use is thus bounded and pages are written sequentially, whatever the size.
 //!
-//! A version names the one before it (`record`). It is looked for only where there can be one: a first
-//! version of a key that the history has not seen deleted has none.
+//! Each record points to its key's previous version (see `record`). The runs are searched for it
+//! only if it can exist: version 1 of a key that the history has not deleted has no predecessor.
 
-use super::auth::stored;
-use super::heads::Heads;
+use super::auth::auth_row_key;
+use super::heads::IndexEntries;
 use super::key::{META_STATE, alarm_key, attachment_key, lease_key, revision_key};
 use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, State};
 use super::lease::LeaseInfo;
-use super::record::{NewRecord, Record, about_head};
+use super::record::{NewRecord, Record, tombstone_and_lease};
 use crate::auth::AuthState;
 use crate::btree::{BulkLoader, Cursor, Store, Tree};
 use crate::types::command::AlarmKind;
@@ -22,20 +22,20 @@ use crate::types::{GroupId, LeaseId, NodeId, Revision, StorageError};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// Heads in memory before they become a run: some million small keys.
+/// Memory for index entries before they are spilled as a run. Fits a few million small keys.
 const RUN_BYTES: usize = 512 << 20;
-/// Deleted keys that are remembered.
+/// Maximum number of deleted keys to track.
 const DELETED_MAX: usize = 200_000;
 
-/// What there is beside the history.
+/// The parts of an imported keyspace other than its history.
 #[derive(Debug, Default)]
 pub struct ImportedState {
-    /// The newest revision, if it is newer than the history's.
+    /// The keyspace's revision. Ignored if the history contains a later one.
     pub revision: i64,
-    /// Whether the history still has what that compaction is to remove.
+    /// Whether the history still contains versions that the last compaction should remove.
     pub compaction_pending: bool,
     pub leases: Vec<LeaseInfo>,
-    /// Of these, those that count only as long as they have keys.
+    /// Leases in `leases` that are imported only if keys are still attached to them.
     pub ended_leases: BTreeSet<LeaseId>,
     pub alarms: Vec<(NodeId, AlarmKind)>,
     pub auth: AuthState,
@@ -46,32 +46,32 @@ pub struct Import {
     store: Store,
     group: GroupId,
     by_rev: BulkLoader,
-    heads: Heads,
-    /// The version that is being added, and its head.
+    index_entries: IndexEntries,
+    /// Scratch buffers for the record being added and its index entry.
     record: Vec<u8>,
-    head: Vec<u8>,
+    index_entry: Vec<u8>,
     pub(super) run_bytes: usize,
-    /// The oldest first.
+    /// The sorted runs spilled so far, oldest first.
     runs: Vec<Tree>,
-    /// Keys that the history has seen deleted; `None` once they are too many to remember.
+    /// Keys deleted so far in the history, or `None` once there are more than `DELETED_MAX`.
     deleted: Option<BTreeSet<Bytes>>,
     compact_revision: i64,
     newest: i64,
 }
 
 impl Import {
-    /// Into the trees of `group`, which have nothing yet. Compact revision −1: there never was a
-    /// compaction.
+    /// Starts an import into the trees of `group`, which must be empty. A `compact_revision` of −1
+    /// means that the history was never compacted.
     pub fn new(store: &Store, group: GroupId, compact_revision: i64) -> Import {
-        // Nobody outside this member knows it.
+        // Seed the hash table with the incarnation, which clients cannot know.
         let secret = store.identity().incarnation.0;
         Import {
             store: store.clone(),
             group,
             by_rev: store.bulk_loader(group, BY_REV),
-            heads: Heads::new(SecretState(secret)),
+            index_entries: IndexEntries::new(SecretState(secret)),
             record: Vec::new(),
-            head: Vec::new(),
+            index_entry: Vec::new(),
             run_bytes: RUN_BYTES,
             runs: Vec::new(),
             deleted: Some(BTreeSet::new()),
@@ -84,9 +84,9 @@ impl Import {
     pub fn push(&mut self, new: &NewRecord<'_>) -> Result<(), StorageError> {
         let is_tombstone = new.value.is_none();
         let key = || Bytes::copy_from_slice(new.key);
-        let (found, head) = self.heads.find(new.key);
-        let parent = match head {
-            Some(head) => Some(Record::decode_head(key(), Bytes::copy_from_slice(head))?),
+        let (found, index_entry) = self.index_entries.find(new.key);
+        let parent = match index_entry {
+            Some(index_entry) => Some(Record::decode_index_entry(key(), Bytes::copy_from_slice(index_entry))?),
             None if self.runs.is_empty() => None,
             None => {
                 let was_deleted =
@@ -114,10 +114,10 @@ impl Import {
                 self.deleted = None;
             }
         }
-        self.head.clear();
-        parts.put_head(&self.record, &mut self.head);
-        self.heads.set(found, new.key, &self.head);
-        if self.heads.cost_bytes() > self.run_bytes {
+        self.index_entry.clear();
+        parts.put_index_entry(&self.record, &mut self.index_entry);
+        self.index_entries.set(found, new.key, &self.index_entry);
+        if self.index_entries.cost_bytes() > self.run_bytes {
             self.end_run()?;
         }
         Ok(())
@@ -125,12 +125,12 @@ impl Import {
 
     fn end_run(&mut self) -> Result<(), StorageError> {
         let mut run = self.store.bulk_loader(self.group, BY_KEY);
-        self.heads.drain(|key, head| run.push(key, head, true))?;
+        self.index_entries.drain(|key, index_entry| run.push(key, index_entry, true))?;
         self.runs.push(run.finish()?);
         Ok(())
     }
 
-    /// The keyspace, as of the beginning of a log.
+    /// Builds the remaining trees and returns the keyspace, with no log entries applied.
     pub fn finish(mut self, state: ImportedState) -> Result<Keyspace, StorageError> {
         if !self.runs.is_empty() {
             self.end_run()?;
@@ -138,24 +138,24 @@ impl Import {
         let mut by_key = self.store.bulk_loader(self.group, BY_KEY);
         let mut attached = self.store.tree(self.group, LEASE_KEYS);
         let mut in_use = BTreeSet::new();
-        let mut add = |key: &[u8], head: &[u8]| -> Result<(), StorageError> {
-            let (is_tombstone, lease) = about_head(head)?;
+        let mut add = |key: &[u8], index_entry: &[u8]| -> Result<(), StorageError> {
+            let (is_tombstone, lease) = tombstone_and_lease(index_entry)?;
             if lease != LeaseId::NONE {
                 in_use.insert(lease);
                 attached.put(&attachment_key(lease, key), Bytes::new(), true)?;
             }
-            by_key.push(key, head, !is_tombstone && !key.is_empty())
+            by_key.push(key, index_entry, !is_tombstone && !key.is_empty())
         };
-        self.heads.drain(&mut add)?;
+        self.index_entries.drain(&mut add)?;
         let mut merge = Merge::new(&self.runs)?;
-        while let Some((key, head)) = merge.next()? {
-            add(&key, &head)?;
+        while let Some((key, index_entry)) = merge.next()? {
+            add(&key, &index_entry)?;
         }
         let mut leases = self.store.tree(self.group, LEASES);
-        let is_there = |lease: &&LeaseInfo| {
+        let is_present = |lease: &&LeaseInfo| {
             in_use.contains(&lease.id) || !state.ended_leases.contains(&lease.id)
         };
-        for lease in state.leases.iter().filter(is_there) {
+        for lease in state.leases.iter().filter(is_present) {
             leases.put(&lease_key(lease.id), lease.encode(), true)?;
         }
         let mut meta = self.store.tree(self.group, META);
@@ -163,7 +163,7 @@ impl Import {
             meta.put(&alarm_key(*member, *kind), Bytes::new(), true)?;
         }
         for (row, value) in state.auth.rows() {
-            meta.put(&stored(&row), value, true)?;
+            meta.put(&auth_row_key(&row), value, true)?;
         }
         let compact_revision = self.compact_revision;
         let compacted = if state.compaction_pending { -1 } else { compact_revision };
@@ -187,19 +187,19 @@ impl Import {
     }
 }
 
-/// The newest head of a key in runs.
+/// Returns the latest version of `key` in the spilled runs.
 fn newest(runs: &[Tree], key: &Bytes) -> Result<Option<Record>, StorageError> {
     for run in runs.iter().rev() {
         if let Some(item) = run.get(key)? {
-            return Record::decode_head(key.clone(), item.value).map(Some);
+            return Record::decode_index_entry(key.clone(), item.value).map(Some);
         }
     }
     Ok(None)
 }
 
-/// All runs in the order of keys, of each key the newest head.
+/// Merges the runs in key order, and yields only the latest index entry of each key.
 struct Merge {
-    /// Each with its next entry.
+    /// For each run, its cursor and its next entry.
     runs: Vec<(Cursor, Option<(Bytes, Bytes)>)>,
 }
 
@@ -209,7 +209,7 @@ impl Merge {
         for run in runs {
             let mut cursor = run.view().cursor();
             cursor.seek_first()?;
-            let first = cursor.next()?.map(|(key, head, _)| (key, head));
+            let first = cursor.next()?.map(|(key, index_entry, _)| (key, index_entry));
             merge.runs.push((cursor, first));
         }
         Ok(merge)
@@ -222,7 +222,7 @@ impl Merge {
         for (cursor, next) in &mut self.runs {
             if next.as_ref().is_some_and(|(this, _)| *this == key) {
                 newest = next.take();
-                *next = cursor.next()?.map(|(key, head, _)| (key, head));
+                *next = cursor.next()?.map(|(key, index_entry, _)| (key, index_entry));
             }
         }
         Ok(newest)

@@ -1,13 +1,14 @@
-//! Keys of the trees, laid out so that byte order is the order we read in.
+//! Key encodings of the trees, chosen so that byte order matches the order of reads.
 //!
 //! ```text
 //! by revision      main (8, big endian) sub (8, big endian)
-//! by key           the user's key, as it is
+//! by key           the user key, unchanged
 //! meta             "s"                        the counters (`keyspace`)
+//!                  "l"                        the progress of a restore (`load`)
 //!                  "a" member (8, BE) kind    one raised alarm
-//!                  "u" row                    users, roles, whether they count (`auth`)
+//!                  "u" row                    users, roles, whether auth is enabled (`auth`)
 //! leases           lease (8, BE)
-//! lease keys       lease (8, BE) key          one attachment
+//! lease keys       lease (8, BE) key          one key attached to a lease
 //! ```
 
 use crate::types::command::AlarmKind;
@@ -15,7 +16,7 @@ use crate::types::{KeyRange, LeaseId, NodeId, Revision};
 use std::ops::Bound;
 
 pub(super) const META_STATE: &[u8] = b"s";
-/// The number of the next piece, in a keyspace that was loaded.
+/// Key of the next expected chunk number, in a keyspace that is restored through its Raft log.
 pub(super) const META_LOADED: &[u8] = b"l";
 pub(super) const META_ALARM: u8 = b'a';
 pub(super) const META_AUTH: u8 = b'u';
@@ -77,7 +78,7 @@ pub(super) fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (lower, upper)
 }
 
-/// Whether `key`, known not to lie before the range, still lies inside.
+/// Whether `key` is inside `range`, given that it is not before the range's start.
 pub(super) fn before_end(range: &KeyRange, key: &[u8]) -> bool {
     if range.is_single() {
         key == range.key.as_ref()

@@ -1,10 +1,10 @@
-//! The keyspace: its trees, its counters, and how they come back after a restart.
+//! The keyspace: its trees and counters, and how they are checkpointed and reopened.
 
 use super::alarm::Alarms;
-use super::compact::Round;
+use super::compact::CompactionRound;
 use super::hash::HashRing;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
-use super::record::{NewRecord, Record, Scan, put_varint, zigzag};
+use super::record::{NewRecord, Record, VarintReader, put_varint, zigzag};
 use super::view::{KeyspaceView, Pins};
 use crate::auth::AuthState;
 use crate::btree::{Buffered, CheckpointDone, Store, Tree, TreeKind, View};
@@ -13,37 +13,38 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// (main, sub) → record.
+/// The history tree: (main, sub) → record.
 pub const BY_REV: TreeKind = TreeKind(1);
-/// user key → the newest record of the key.
+/// The key index: user key → latest version of the key.
 pub const BY_KEY: TreeKind = TreeKind(2);
-/// Counters, hash ring, alarms, users and roles.
+/// The tree of counters, state hashes, alarms, users and roles.
 pub const META: TreeKind = TreeKind(3);
-/// lease → TTL.
+/// The lease tree: lease ID → TTL.
 pub const LEASES: TreeKind = TreeKind(4);
-/// (lease, key) → nothing.
+/// The keys attached to each lease: (lease ID, key) → empty value.
 pub const LEASE_KEYS: TreeKind = TreeKind(5);
-/// user key → a newer record than `BY_KEY` has (`btree::Buffered`). Never leaves its member.
+/// The overwrite buffer (`btree::Buffered`): user key → a later version than the one in `BY_KEY`.
+/// It is local to a member and is never sent in a Raft snapshot.
 pub const BY_KEY_BUFFER: TreeKind = TreeKind(6);
-/// Every tree of a keyspace, in the order `Keyspace::trees` gives them.
+/// All trees of a keyspace, in the order in which `Keyspace::trees` returns them.
 pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS, BY_KEY_BUFFER];
 
-/// The format of the state in the META tree; another one is refused.
+/// Format version of the encoded `State`. Any other version is rejected.
 const STATE_FORMAT: u64 = 1;
-/// About a hundred users.
+/// Largest META tree that `opens_quickly` accepts. It holds about a hundred users.
 const QUICK_META_BYTES: u64 = 24 << 10;
 
-/// Everything replicated that is not in a tree entry of its own, and the progress of the
-/// physical compaction, which is not replicated and decides nothing.
+/// The keyspace's counters: all replicated state that has no tree entry of its own, plus the
+/// progress of physical compaction, which is local and never affects a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct State {
-    /// The newest revision: 1 in a new store (etcd's convention), the first write makes 2.
+    /// The latest revision. As in etcd, a new store is at 1 and the first write creates 2.
     pub revision: i64,
-    /// Reads below it are refused. −1 until the first compaction.
+    /// Reads below this revision are rejected. −1 until the first compaction.
     pub compact_revision: i64,
-    /// The compact revision whose removals are done; at most `compact_revision`.
+    /// The latest compact revision whose physical removal is complete; at most `compact_revision`.
     pub compacted: i64,
-    /// Where the removals for `compact_revision` go on; `(compacted, 0)` when none is pending.
+    /// Where physical compaction resumes its scan; `(compacted, 0)` if none is pending.
     pub compact_scan: Revision,
     /// The last applied entry.
     pub applied: LogIndex,
@@ -83,7 +84,7 @@ impl State {
     }
 
     fn decode(bytes: &[u8]) -> Option<State> {
-        let mut scan = Scan { bytes, at: 0 };
+        let mut scan = VarintReader { bytes, at: 0 };
         if scan.varint()? != STATE_FORMAT {
             return None;
         }
@@ -96,10 +97,10 @@ impl State {
             applied_term: Term(scan.varint()?),
             hashes: HashRing::decode(&mut scan)?,
         };
-        state.is_sound().then_some(state)
+        state.is_valid().then_some(state)
     }
 
-    fn is_sound(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.revision >= 1
             && self.compact_revision <= self.revision
             && self.compacted <= self.compact_revision
@@ -121,29 +122,29 @@ pub struct Keyspace {
     pub(super) alarms: Arc<Alarms>,
     pub(super) auth: Arc<AuthState>,
     pub(super) pins: Arc<Pins>,
-    /// Of a backup (`load`).
-    pub(super) next_piece: u64,
+    /// Number of the next backup chunk that `load` expects.
+    pub(super) next_chunk: u64,
     /// Whether events carry previous values.
     pub(super) want_prev_kv: bool,
-    /// What the background compaction is at.
-    pub(super) round: Option<Round>,
-    /// Changes since the process started: the age of pinned roots.
+    /// The current round of physical compaction.
+    pub(super) round: Option<CompactionRound>,
+    /// Number of versions written or removed since the keyspace was opened. Used to expire pins.
     pub(super) changes: u64,
-    /// The counters as the META tree has them, as far as tells one state from another: the last entry, and
-    /// how far the removals are.
-    saved: Option<(LogIndex, i64, Revision)>,
+    /// The applied index and compaction progress when `state` was last written to the META tree.
+    /// Used to detect that it needs writing again.
+    stored_progress: Option<(LogIndex, i64, Revision)>,
 }
 
 impl Keyspace {
-    /// The keyspace of `group` as of the store's newest checkpoint; empty when it has none.
-    /// Reads a handful of pages, whatever the store's size.
+    /// Opens the keyspace of `group` at the store's latest checkpoint, or an empty keyspace if
+    /// there is none. Reads a handful of pages, whatever the store's size.
     pub fn open(group: GroupId, store: &Store) -> Result<Keyspace, StorageError> {
         let trees = TREE_KINDS.map(|kind| (kind, store.tree(group, kind)));
         Keyspace::from_trees(group, trees.into_iter().collect())
     }
 
-    /// The keyspace that the given trees hold: of a checkpoint, or of a raft snapshot that was
-    /// bulk-loaded. Trees that are missing are an error; trees of other kinds are ignored.
+    /// Builds a keyspace from the trees of a checkpoint or of a bulk-loaded Raft snapshot. A
+    /// missing tree is an error, and trees of other kinds are ignored.
     pub fn from_trees(
         group: GroupId,
         mut trees: BTreeMap<TreeKind, Tree>,
@@ -164,11 +165,11 @@ impl Keyspace {
             alarms: Arc::default(),
             auth: Arc::default(),
             pins: Arc::default(),
-            next_piece: 0,
+            next_chunk: 0,
             want_prev_kv: true,
             round: None,
             changes: 0,
-            saved: None,
+            stored_progress: None,
         };
         keyspace.load()?;
         Ok(keyspace)
@@ -182,7 +183,7 @@ impl Keyspace {
             Some(item) => {
                 self.state = State::decode(&item.value)
                     .ok_or_else(|| bad("keyspace counters", "invalid data or an unknown format"))?;
-                self.saved = Some(self.counted());
+                self.stored_progress = Some(self.progress());
             }
             None if !self.by_rev.is_empty() || !self.leases.is_empty() => {
                 return Err(bad("keyspace counters", "data without counters"));
@@ -222,20 +223,20 @@ impl Keyspace {
         }
         let auth = AuthState::load(rows).map_err(|error| bad(error.what, "invalid data"))?;
         self.auth = Arc::new(auth);
-        self.next_piece = self.stored_next_piece()?;
+        self.next_chunk = self.stored_next_chunk()?;
         Ok(())
     }
 
-    /// What holds after every command and every step of a compaction.
+    /// Asserts the invariants that hold after every command and every compaction step.
     pub(super) fn check(&self) {
-        assert!(self.state.is_sound(), "counters contradict each other: {:?}", self.state);
+        assert!(self.state.is_valid(), "counters contradict each other: {:?}", self.state);
         let [by_key, _] = self.by_key.parts();
         assert!(by_key.len() <= self.by_rev.len(), "a key without a version");
-        assert!(by_key.live() <= self.by_rev.live(), "a living key without a value");
+        assert!(by_key.live() <= self.by_rev.live(), "a live key without a value");
         assert!(self.lease_keys.len() <= by_key.live(), "a lease holds a key that is gone");
     }
 
-    /// What `Store::verify` cannot see in one tree alone.
+    /// Checks the key index against its overwrite buffer. `Store::verify` only checks single trees.
     pub fn verify(&self) -> Result<(), StorageError> {
         self.by_key.verify()
     }
@@ -243,7 +244,7 @@ impl Keyspace {
     pub fn group(&self) -> GroupId {
         self.group
     }
-    /// The newest revision, which is what response headers carry.
+    /// Returns the latest revision, which response headers carry.
     pub fn revision(&self) -> i64 {
         self.state.revision
     }
@@ -251,17 +252,18 @@ impl Keyspace {
     pub fn compact_revision(&self) -> i64 {
         self.state.compact_revision
     }
-    /// What it takes of the store, written or not.
+    /// Returns the keyspace's size in the store in bytes, including data not yet checkpointed.
     pub fn bytes(&self) -> u64 {
         let others = [&self.by_rev, &self.meta, &self.leases, &self.lease_keys];
         others.into_iter().chain(self.by_key.parts()).map(Tree::bytes).sum()
     }
-    /// How many overwritten keys wait in the buffer.
+    /// Returns the number of keys in the overwrite buffer.
     #[cfg(any(test, feature = "inside"))]
     pub fn buffered_keys(&self) -> u64 {
         self.by_key.parts()[1].len()
     }
-    /// How much the buffer may take. Replies are the same whatever it is; by default nothing waits.
+    /// Sets the maximum size of the overwrite buffer, which never affects replies. By default
+    /// nothing is buffered.
     pub fn set_buffer_bytes(&mut self, bytes: u64) {
         self.by_key.buffer_bytes = bytes;
     }
@@ -273,25 +275,25 @@ impl Keyspace {
     pub fn applied(&self) -> (LogIndex, Term) {
         (self.state.applied, self.state.applied_term)
     }
-    /// The running hash over everything applied and every outcome.
+    /// Returns the running hash over the outcomes of all applied commands.
     pub fn state_hash(&self) -> u64 {
         self.state.hashes.current()
     }
-    /// The running hash as it was right after the entry at `index`, if it is still remembered
-    /// and that entry was a command of this keyspace.
+    /// Returns the state hash right after the entry at `index`, if that entry was a command of this
+    /// keyspace and its hash is still kept.
     pub fn state_hash_at(&self, index: LogIndex) -> Option<u64> {
         self.state.hashes.at(index)
     }
-    /// Remembered (index, hash) pairs, ascending: what a heartbeat may carry.
+    /// Returns all kept (index, state hash) pairs in ascending order, for use in heartbeats.
     pub fn state_hashes(&self) -> Vec<(LogIndex, u64)> {
         self.state.hashes.pairs()
     }
-    /// Of the entries after `index`, the first of each span of the log, ascending.
+    /// Returns the sampled (index, state hash) pairs after `index`, in ascending order.
     pub fn sampled_hashes(&self, index: LogIndex) -> Vec<(LogIndex, u64)> {
-        self.state.hashes.sampled_behind(index)
+        self.state.hashes.sampled_after(index)
     }
-    /// Whether events carry previous values: each costs a lookup or two. On by default. Replies are
-    /// the same either way.
+    /// Sets whether events carry previous values, which costs one or two lookups per event. Enabled
+    /// by default. Does not affect replies.
     pub fn want_prev_kv(&mut self, wanted: bool) {
         self.want_prev_kv = wanted;
     }
@@ -299,22 +301,22 @@ impl Keyspace {
         self.want_prev_kv
     }
 
-    /// The same keys, revisions, leases and alarms at the beginning of another log: a restored
-    /// keyspace counts entries anew. Leases are older than all of them.
+    /// Moves a restored keyspace to `index` and `term` of a new Raft log. Keys, revisions, leases
+    /// and alarms are kept, and existing leases count as granted before the new log's first entry.
     pub fn rebase(&mut self, index: LogIndex, term: Term) -> Result<(), StorageError> {
-        self.saved = None;
+        self.stored_progress = None;
         self.state.applied = index;
         self.state.applied_term = term;
         self.state.hashes.rebase(index);
-        self.forget_grants()
+        self.clear_grant_indexes()
     }
 
-    /// Leaves out so many revisions and counts everything up to there as compacted.
+    /// Advances the revision by `count` and compacts up to the new revision.
     pub fn skip_revisions(&mut self, count: i64) -> Result<(), StorageError> {
-        self.saved = None;
-        let main = self.state.revision.checked_add(count).expect("revisions to skip");
+        self.stored_progress = None;
+        let main = self.state.revision.checked_add(count).expect("skipping revisions does not overflow");
         let no_key = Bytes::new();
-        let older = self.head(&no_key)?;
+        let older = self.latest_version(&no_key)?;
         let last = NewRecord {
             revision: Revision::new(main, 0),
             create: main,
@@ -325,79 +327,80 @@ impl Keyspace {
         };
         let record = Record::encode(&last, older.as_ref(), self.state.compact_revision);
         self.by_rev.put(&revision_key(record.revision), record.raw().clone(), record.is_live())?;
-        self.by_key.put(&no_key, record.head(), false, false)?;
+        self.by_key.put(&no_key, record.index_entry(), false, false)?;
         self.state.revision = main;
         self.compact(main).expect("the newest revision can be compacted");
         Ok(())
     }
 
-    /// A view of everything applied so far. Cheap, but the next write copies the tree path it
-    /// changes: take one per applied batch rather than one per command.
+    /// Returns a view of everything applied so far. Taking one is cheap, but makes the next write
+    /// copy the tree path that it changes, so take one per applied batch rather than one per
+    /// command.
     pub fn view(&self) -> KeyspaceView {
         self.pins.expire(self.changes);
         KeyspaceView::new(self)
     }
 
-    fn counted(&self) -> (LogIndex, i64, Revision) {
+    fn progress(&self) -> (LogIndex, i64, Revision) {
         (self.state.applied, self.state.compacted, self.state.compact_scan)
     }
 
-    /// The views to checkpoint, of one moment; writes the counters into the META
-    /// tree first, if they have changed: a checkpoint has nothing to write for a keyspace that rests.
+    /// Returns a consistent set of tree views to checkpoint. First writes the counters to the META
+    /// tree, but only if they changed, so that an idle keyspace adds nothing to a checkpoint.
     pub fn trees(&mut self) -> Result<Vec<(TreeKind, View)>, StorageError> {
-        if self.saved != Some(self.counted()) {
+        if self.stored_progress != Some(self.progress()) {
             self.meta.put(META_STATE, self.state.encode(), true)?;
-            self.saved = Some(self.counted());
+            self.stored_progress = Some(self.progress());
         }
         let views = self.all_trees().map(|tree| tree.view());
         Ok(TREE_KINDS.into_iter().zip(views).collect())
     }
 
-    /// The same to stream to another member, which gets every head where it belongs.
+    /// Returns the tree views for a Raft snapshot, with the overwrite buffer merged into `BY_KEY`.
     pub fn trees_to_send(&mut self) -> Result<Vec<(TreeKind, View)>, StorageError> {
         let trees = self.trees()?.into_iter().filter(|(kind, _)| *kind != BY_KEY_BUFFER);
         let whole = |(kind, view)| (kind, if kind == BY_KEY { self.by_key.view() } else { view });
         Ok(trees.map(whole).collect())
     }
 
-    /// In the order of `TREE_KINDS`.
+    /// Returns all trees, in the order of `TREE_KINDS`.
     fn all_trees(&mut self) -> [&mut Tree; 6] {
         let Keyspace { by_rev, by_key, meta, leases, lease_keys, .. } = self;
         let [by_key, buffer] = by_key.parts_mut();
         [by_rev, by_key, meta, leases, lease_keys, buffer]
     }
 
-    /// Whether `open` takes but a moment: it works out every user's rights.
+    /// Whether `open` would be fast. Its cost is dominated by computing every user's permissions.
     pub fn opens_quickly(&self) -> bool {
         self.meta.bytes() <= QUICK_META_BYTES
     }
 
-    /// Whether `open` would give the same again.
+    /// Whether the keyspace is fully checkpointed, so that `open` would return the same state.
     pub fn is_stored(&mut self) -> bool {
-        self.saved == Some(self.counted()) && self.all_trees().iter().all(|tree| tree.is_stored())
+        self.stored_progress == Some(self.progress()) && self.all_trees().iter().all(|tree| tree.is_stored())
     }
 
-    /// See [`Tree::leave_cache`].
+    /// Drops the roots of all trees from the page cache; see [`Tree::leave_cache`].
     pub fn leave_cache(&mut self) {
         self.all_trees().iter().for_each(|tree| tree.leave_cache());
     }
 
-    /// Lets go of what a finished checkpoint has written.
+    /// Releases the in-memory nodes that a completed checkpoint has written, and ages the pins.
     pub fn adopt(&mut self, done: &CheckpointDone) {
         self.all_trees().into_iter().for_each(|tree| tree.adopt(done));
         self.pins.age();
     }
 
-    /// Makes the next checkpoint move what lies beyond `offset` in the store's file: see
-    /// [`Tree::relocate`]. `from` is a tree, by its place in `TREE_KINDS`, and a key of it; returns
-    /// where to go on, `None` at the end.
+    /// Makes the next checkpoint move pages that lie beyond `offset` in the store file; see
+    /// [`Tree::relocate`]. `from` is the position to start at: an index into `TREE_KINDS` and a
+    /// key. Returns the position to continue at, or `None` at the end.
     pub fn relocate(
         &mut self,
         offset: u64,
         from: (usize, Vec<u8>),
         budget: usize,
     ) -> Result<Option<(usize, Vec<u8>)>, StorageError> {
-        // Roots that lists have pinned would hold on to the old places, and only save time.
+        // Pinned roots would keep the old pages in use, and are only an optimization.
         self.pins.expire(u64::MAX);
         let (at, key) = from;
         let Some(tree) = self.all_trees().into_iter().nth(at) else { return Ok(None) };
@@ -405,9 +408,9 @@ impl Keyspace {
         Ok(Some(next.map_or((at + 1, Vec::new()), |key| (at, key))))
     }
 
-    pub(super) fn head(&self, key: &Bytes) -> Result<Option<Record>, StorageError> {
+    pub(super) fn latest_version(&self, key: &Bytes) -> Result<Option<Record>, StorageError> {
         let Some(item) = self.by_key.get(key)? else { return Ok(None) };
-        Record::decode_head(key.clone(), item.value).map(Some)
+        Record::decode_index_entry(key.clone(), item.value).map(Some)
     }
 
     pub(super) fn record_at(&self, revision: Revision) -> Result<Option<Record>, StorageError> {
@@ -420,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_keyspace_that_rests_makes_no_page_dirty() {
+    fn an_idle_keyspace_dirties_no_page() {
         let store = Store::in_memory();
         let mut keyspace = Keyspace::open(GroupId::ROOT, &store).expect("an empty one");
         let save = |keyspace: &mut Keyspace| {

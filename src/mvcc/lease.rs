@@ -1,10 +1,10 @@
-//! Leases as replicated state: what was granted, what is attached. When a lease expires is the
-//! leader's to say; nothing here reads a clock.
+//! The replicated state of leases: their TTLs and attached keys. The leader decides when a lease
+//! expires; this module reads no clock.
 
 use super::apply::{ApplyContext, LeaseChange, ReadError, Write};
 use super::key::{lease_key, lease_of};
 use super::keyspace::Keyspace;
-use super::record::{Scan, put_varint, zigzag};
+use super::record::{VarintReader, put_varint, zigzag};
 use super::view::KeyspaceView;
 use crate::btree::{Cursor, View};
 use crate::types::command::LeaseLeader;
@@ -16,18 +16,20 @@ use bytes::Bytes;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseInfo {
     pub id: LeaseId,
-    /// As granted.
+    /// The TTL that was granted.
     pub ttl_seconds: i64,
-    /// The last checkpoint's remainder; 0 when none counts.
+    /// The remaining TTL at the last lease checkpoint, or 0 if the full TTL applies.
     pub remaining_seconds: i64,
-    /// The entry that granted it. Zero where that was not kept, or was in another log.
+    /// Index of the entry that granted the lease. Zero if it was not recorded or belongs to an
+    /// earlier Raft log.
     pub granted: LogIndex,
-    /// Attached keys in key order; filled only where asked for.
+    /// Attached keys in key order. Empty unless requested.
     pub keys: Vec<Bytes>,
 }
 
 impl LeaseInfo {
-    /// Whether whoever speaks can have meant this lease.
+    /// Whether `leader` had applied this lease's grant when it proposed the command. If not, the
+    /// command refers to an earlier lease with the same ID. Always true for a client's request.
     fn is_known_to(&self, leader: Option<LeaseLeader>) -> bool {
         leader.is_none_or(|leader| self.granted <= leader.applied)
     }
@@ -40,9 +42,9 @@ impl LeaseInfo {
         Bytes::from(out)
     }
     fn decode(id: LeaseId, value: &[u8]) -> Result<LeaseInfo, StorageError> {
-        let mut scan = Scan { bytes: value, at: 0 };
+        let mut scan = VarintReader { bytes: value, at: 0 };
         let (ttl, remaining) = (scan.signed(), scan.signed());
-        // Rows of before end here.
+        // Rows written by older releases have no grant index.
         let granted = if scan.at == value.len() { Some(0) } else { scan.varint() };
         match (ttl, remaining, granted) {
             (Some(ttl_seconds), Some(remaining_seconds), Some(granted)) => {
@@ -57,10 +59,10 @@ impl LeaseInfo {
 /// The keys attached to a lease, in key order.
 pub(super) fn attached(lease_keys: &View, id: LeaseId) -> Result<Vec<Bytes>, StorageError> {
     let keys = LeaseKeysRead::new(lease_keys, id)?.turn(usize::MAX)?;
-    Ok(keys.expect("there is a last key"))
+    Ok(keys.expect("an unlimited step budget runs to completion"))
 }
 
-/// The keys of a lease, read a turn at a time.
+/// An incremental read of the keys attached to a lease.
 #[derive(Debug)]
 pub struct LeaseKeysRead {
     prefix: Bytes,
@@ -76,7 +78,7 @@ impl LeaseKeysRead {
         Ok(LeaseKeysRead { prefix, cursor, keys: Vec::new() })
     }
 
-    /// Goes on for `steps` keys; then all of them.
+    /// Reads up to `steps` more keys. Returns all keys once the last one has been read.
     pub fn turn(&mut self, steps: usize) -> Result<Option<Vec<Bytes>>, StorageError> {
         for _ in 0..steps {
             let next = self.cursor.next()?.filter(|(key, _, _)| key.starts_with(&self.prefix));
@@ -96,7 +98,7 @@ impl Keyspace {
         item.map(|item| LeaseInfo::decode(id, &item.value)).transpose()
     }
 
-    pub(super) fn forget_grants(&mut self) -> Result<(), StorageError> {
+    pub(super) fn clear_grant_indexes(&mut self) -> Result<(), StorageError> {
         for lease in self.view().leases()?.into_iter().filter(|l| l.granted != LogIndex::ZERO) {
             let lease = LeaseInfo { granted: LogIndex::ZERO, ..lease };
             self.leases.put(&lease_key(lease.id), lease.encode(), true)?;
@@ -106,7 +108,8 @@ impl Keyspace {
 }
 
 impl KeyspaceView {
-    /// Every lease, by id, without keys: what a new leader's expiry clock starts from.
+    /// Returns all leases, sorted by ID and without their keys. A new leader starts its expiry
+    /// timers from this list.
     pub fn leases(&self) -> Result<Vec<LeaseInfo>, StorageError> {
         let mut cursor = self.lease_tree().cursor();
         cursor.seek_first()?;
@@ -121,17 +124,17 @@ impl KeyspaceView {
         Ok(leases)
     }
 
-    /// How many leases there are.
+    /// Returns the number of leases.
     pub fn lease_count(&self) -> u64 {
         self.lease_tree().len()
     }
 
-    /// Begins to read the keys of a lease; there are none for one that does not exist.
+    /// Starts reading the keys attached to a lease. A lease that does not exist has no keys.
     pub fn read_lease_keys(&self, id: LeaseId) -> Result<LeaseKeysRead, StorageError> {
         LeaseKeysRead::new(self.lease_key_tree(), id)
     }
 
-    /// One lease, with its keys when asked for.
+    /// Returns the lease `id`, including its attached keys if `with_keys` is set.
     pub fn lease(&self, id: LeaseId, with_keys: bool) -> Result<Option<LeaseInfo>, StorageError> {
         let Some(item) = self.lease_tree().get(&lease_key(id))? else { return Ok(None) };
         let mut lease = LeaseInfo::decode(id, &item.value)?;
@@ -143,7 +146,7 @@ impl KeyspaceView {
 }
 
 impl Write<'_> {
-    /// The node has drawn the id and raised the TTL to its minimum.
+    /// Creates a lease. The proposer has already chosen the ID and raised the TTL to the minimum.
     pub(super) fn lease_grant(
         &mut self,
         id: LeaseId,
@@ -165,8 +168,9 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// A client's revoke names a lease that must exist. An expiry may be late: leases that are
-    /// gone are passed over, and so are those that have come since (`LeaseLeader`).
+    /// Revokes leases and deletes their keys. For a client's revoke (`leader` is `None`), the
+    /// leases must exist. A leader's expiry may be stale, so it skips leases that no longer exist
+    /// or were granted again in the meantime; see `LeaseLeader`.
     pub(super) fn lease_revoke(
         &mut self,
         ids: &[LeaseId],
@@ -187,15 +191,15 @@ impl Write<'_> {
             }
         }
         for id in ids {
-            let meant = self.keyspace.lease(*id)?.filter(|lease| lease.is_known_to(leader));
-            if meant.is_none() {
+            let target = self.keyspace.lease(*id)?.filter(|lease| lease.is_known_to(leader));
+            if target.is_none() {
                 continue;
             }
             self.keyspace.leases.remove(&lease_key(*id))?;
             self.end_revision();
             for key in attached(&self.keyspace.lease_keys.view(), *id)? {
-                match self.keyspace.head(&key)? {
-                    Some(head) if !head.tombstone() && head.lease == *id => self.delete(&head)?,
+                match self.keyspace.latest_version(&key)? {
+                    Some(latest) if !latest.tombstone() && latest.lease == *id => self.delete(&latest)?,
                     _ => {
                         let expected = format!("a live key with lease {id}");
                         let found = "a key that is missing or not attached to that lease";
@@ -208,7 +212,8 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// As with an expiry: who is not meant is passed over, a deposed leader is refused.
+    /// Records the remaining TTLs of leases. Like an expiry, it is rejected if it comes from a
+    /// deposed leader, and it skips leases that no longer exist or were granted again.
     pub(super) fn lease_checkpoint(
         &mut self,
         remaining: &[(LeaseId, i64)],
@@ -219,8 +224,8 @@ impl Write<'_> {
             return Err(ApiError::NotLeader.into());
         }
         for (id, remaining_seconds) in remaining {
-            let meant = self.keyspace.lease(*id)?.filter(|lease| lease.is_known_to(leader));
-            let Some(mut lease) = meant else { continue };
+            let target = self.keyspace.lease(*id)?.filter(|lease| lease.is_known_to(leader));
+            let Some(mut lease) = target else { continue };
             lease.remaining_seconds = *remaining_seconds;
             self.keyspace.leases.put(&lease_key(*id), lease.encode(), true)?;
             self.lease_change(LeaseChange::Checkpoint {

@@ -1,14 +1,14 @@
-//! What one keyspace means: etcd's v3 semantics over the trees, pure and deterministic.
+//! etcd's v3 semantics for one keyspace, as a deterministic state machine over B+trees.
 //!
-//! A [`Keyspace`] is a replicated state machine. The same commands at the same log indexes give
-//! the same replies, events and state hash on every node and after every restart: apply reads no
-//! clock, draws no number, and never looks at how far background work has come.
+//! A [`Keyspace`] is a replicated state machine. The same commands at the same log indexes give the
+//! same replies, events and state hash on every node and after every restart. Applying a command
+//! reads no clock, uses no randomness, and never depends on the progress of background work.
 //!
 //! ```text
 //!   Command + (index, term) ──▶ Keyspace::apply ──▶ Applied { reply, revision, events, … }
 //!                                   │ view()
 //!                                   ▼
-//!   RangeRequest ────────────▶ KeyspaceView ──▶ RangeRead, in turns   (any thread, never blocks apply)
+//!   RangeRequest ────────────▶ KeyspaceView ──▶ RangeRead   (any thread, never blocks apply)
 //!                                   │ feed
 //!                                   ▼
 //!   events ──────────────────▶ watch::Hub ──▶ WatchOut per stream
@@ -18,12 +18,12 @@
 //!
 //! | kind | key | value |
 //! |---|---|---|
-//! | `BY_REV` | main, sub | every version of every key (`record`): history, feed, order of HashKV |
-//! | `BY_KEY` | user key | the key's newest version, *live* unless it is a tombstone |
-//! | `BY_KEY_BUFFER` | user key | in a large keyspace: newest versions on their way into `BY_KEY`, read as part of it |
-//! | `META` | see `key` | counters, hash ring, alarms, users and roles |
-//! | `LEASES` | lease | TTL, checkpointed remainder, the entry that granted it |
-//! | `LEASE_KEYS` | lease, key | attachments |
+//! | `BY_REV` | main, sub | every version of every key (`record`), for the history, the feed and HashKV |
+//! | `BY_KEY` | user key | the key's latest version, which is *live* unless it is a tombstone |
+//! | `BY_KEY_BUFFER` | user key | recent overwrites in a large keyspace, read as part of `BY_KEY` until merged into it |
+//! | `META` | see `key` | counters, state hashes, alarms, users and roles |
+//! | `LEASES` | lease | TTL, checkpointed remaining TTL, index of the granting entry |
+//! | `LEASE_KEYS` | lease, key | empty; records that the key is attached to the lease |
 //!
 //! Two puts and a delete of `a`, then a put of `b`, leave:
 //!
@@ -32,30 +32,30 @@
 //!   BY_KEY  a → 4.0 ✝ (not live)      b → 5.0 =z v1 (live)
 //! ```
 //!
-//! Counting live keys is the tree's own business (O(log n)); a range at the newest revision reads
-//! `BY_KEY` alone for small values; a read at an older revision starts at the head and hops back
-//! through the ancestors that records name.
+//! The B+tree counts live keys in O(log n). A range at the latest revision reads only `BY_KEY` if
+//! the values are small. A read at an older revision starts at the key's latest version and follows
+//! the ancestor pointers in the records.
 //!
 //! ## Invariants
 //!
 //! - A main revision with at least one change is exactly one effective transaction; `sub` numbers
 //!   its changes from 0. Commands that change nothing leave the revision alone.
 //! - An error reply means that nothing was written.
-//! - Compaction is logical at apply. What `compact_step` has or has not removed yet is never
-//!   visible: reads below the compact revision are refused, feeds and hashes skip what will go.
+//! - A compaction takes effect logically when it is applied. The progress of `compact_step` is
+//!   never visible: reads below the compact revision are rejected, and feeds and hashes skip
+//!   versions that await removal.
 //! - `LEASE_KEYS` holds (lease, key) exactly while the key is live with that lease.
 //!
-//! ## Not here
+//! ## Out of scope
 //!
-//! Clocks, TTL expiry and minimum TTLs, quota, passwords and tokens, membership, encodings of the
-//! wire.
-//! `node` owns those; what apply needs of them is inside the command.
+//! `node` handles clocks, lease expiry and minimum TTLs, quotas, passwords and tokens, membership
+//! and wire encodings. Whatever apply needs from these is carried in the command.
 //!
 //! ## Why not one revision for an expiry of many leases?
 //!
-//! One `LeaseRevoke` may name many leases, to save log entries. Clients know etcd's rule, one
-//! revision per lease, and a watcher sees the same whether leases expire together or one by one.
-//! So each lease that has keys makes a revision of its own within the command.
+//! One `LeaseRevoke` may name many leases, to save log entries. Clients expect etcd's behaviour of
+//! one revision per lease, and a watcher should see the same events whether leases expire together
+//! or one by one. So each lease that has keys gets its own revision within the command.
 //!
 //! Read first: `apply`, then `put`, `range`, `record`.
 

@@ -1,4 +1,4 @@
-//! Put: one new version of one key.
+//! Put: writes a new version of one key.
 
 use super::apply::{ReadError, Write};
 use super::key::attachment_key;
@@ -10,13 +10,13 @@ use crate::types::{ApiError, LeaseId, Revision, StorageError};
 use bytes::Bytes;
 
 impl Write<'_> {
-    /// What must hold before a put outside a txn is applied. In a txn the pre-flight does it.
+    /// Checks the preconditions of a put outside a txn. Inside a txn, `preflight` checks them.
     pub(super) fn check_put(&self, request: &PutRequest) -> Result<(), ReadError> {
         if !request.lease.is_none() && !self.keyspace.has_lease(request.lease)? {
             return Err(ApiError::LeaseNotFound.into());
         }
         if (request.ignore_value || request.ignore_lease)
-            && self.keyspace.head(&request.key)?.is_none_or(|head| head.tombstone())
+            && self.keyspace.latest_version(&request.key)?.is_none_or(|latest| latest.tombstone())
         {
             return Err(ApiError::KeyNotFound.into());
         }
@@ -24,31 +24,31 @@ impl Write<'_> {
     }
 
     pub(super) fn put(&mut self, request: &PutRequest) -> Result<PutReply, StorageError> {
-        let head = self.keyspace.head(&request.key)?;
-        let live = head.as_ref().filter(|head| !head.tombstone());
-        let old_lease = live.map_or(LeaseId::NONE, |head| head.lease);
+        let latest = self.keyspace.latest_version(&request.key)?;
+        let live = latest.as_ref().filter(|latest| !latest.tombstone());
+        let old_lease = live.map_or(LeaseId::NONE, |latest| latest.lease);
         let lease = if request.ignore_lease { old_lease } else { request.lease };
         let kept;
         let value: &[u8] = match live {
-            Some(head) if request.ignore_value => {
-                kept = self.keyspace.value_of(head)?;
+            Some(latest) if request.ignore_value => {
+                kept = self.keyspace.value_of(latest)?;
                 &kept
             }
             _ => &request.value,
         };
         let prev_kv = match live {
-            Some(head) if request.prev_kv => Some(self.keyspace.key_value(head)?),
+            Some(latest) if request.prev_kv => Some(self.keyspace.key_value(latest)?),
             _ => None,
         };
         let new = NewRecord {
             revision: Revision::new(self.main, self.sub),
-            create: live.map_or(self.main, |head| head.create),
-            version: live.map_or(1, |head| head.version + 1),
+            create: live.map_or(self.main, |latest| latest.create),
+            version: live.map_or(1, |latest| latest.version + 1),
             lease,
             key: &request.key,
             value: Some(value),
         };
-        self.store(head.as_ref(), &new)?;
+        self.store(latest.as_ref(), &new)?;
         if lease != old_lease {
             self.detach(old_lease, &request.key)?;
             self.attach(lease, &request.key)?;
@@ -66,7 +66,8 @@ impl Write<'_> {
 
     pub(super) fn detach(&mut self, lease: LeaseId, key: &[u8]) -> Result<(), StorageError> {
         if !lease.is_none() {
-            // A raft snapshot brings both sides of this, so a mismatch is damage, not a bug here.
+            // A Raft snapshot contains both the key and its attachment, so a mismatch is reported
+            // as corruption instead of being asserted.
             if self.keyspace.lease_keys.remove(&attachment_key(lease, key))?.is_none() {
                 let expected = format!("a record that attaches the key to lease {lease}");
                 return Err(StorageError::corrupt("keyspace", 0, expected, "none"));

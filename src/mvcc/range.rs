@@ -1,4 +1,4 @@
-//! The records of a range: at the newest revision and at older ones, in key order.
+//! Iterates over the records of a key range in key order, at the latest or an older revision.
 
 use super::key::{before_end, bounds, revision_key};
 use super::keyspace::Keyspace;
@@ -8,20 +8,21 @@ use crate::types::reply::KeyValue;
 use crate::types::{ApiError, KeyRange, Revision, StorageError};
 use bytes::Bytes;
 
-/// Something that can look up a record by its revision, and so walk a key's history.
+/// Looks up records by revision, which is enough to walk a key's history.
 pub(super) trait Versions {
     fn version(&self, revision: Revision) -> Result<Option<Record>, StorageError>;
 
-    /// The version that a key had at the end of revision `main`, given a later one of its
-    /// records; a tombstone where it was deleted and that is not compacted. `main` must not be
-    /// below the compact revision.
+    /// Returns a key's version at the end of revision `main`, searching back from `record`. The
+    /// result is a tombstone if the key was deleted and the deletion is not compacted. `main` must
+    /// not be below the compact revision.
     fn find_at(&self, mut record: Record, main: i64) -> Result<Option<Record>, StorageError> {
         while record.revision.main > main {
             let too_new = record.ancestors().take_while(|a| a.main > main).last();
             let Some(next) = too_new.or_else(|| record.parent()) else { return Ok(None) };
             match self.version(next)? {
                 Some(found) => record = found,
-                // At or before `main` it may be a compacted tombstone: the key was not there.
+                // A missing version at or before `main` is a compacted tombstone: the key did not
+                // exist.
                 None if next.main <= main => return Ok(None),
                 None => return Err(missing(next)),
             }
@@ -29,7 +30,7 @@ pub(super) trait Versions {
         Ok(Some(record))
     }
 
-    /// A record's value, wherever it is kept.
+    /// Returns a record's value, from the by-revision tree if it is not inline.
     fn value_of(&self, record: &Record) -> Result<Bytes, StorageError> {
         if let Some(value) = record.value() {
             return Ok(value);
@@ -38,7 +39,7 @@ pub(super) trait Versions {
         whole.ok_or_else(|| missing(record.revision))
     }
 
-    /// How long it is, without a look at it where the record says so.
+    /// Returns the length of a record's value. Reads the value only if the record lacks the length.
     fn value_len(&self, record: &Record) -> Result<usize, StorageError> {
         match record.value_len() {
             Some(len) => Ok(len),
@@ -50,7 +51,8 @@ pub(super) trait Versions {
         Ok(record.key_value(self.value_of(record)?))
     }
 
-    /// What a key was at the end of revision `main`: see `find_at`.
+    /// Returns a key's key-value pair at the end of revision `main`, or `None` if the key did not
+    /// exist then. See `find_at`.
     fn key_value_at(&self, record: Record, main: i64) -> Result<Option<KeyValue>, StorageError> {
         let found = self.find_at(record, main)?.filter(|found| !found.tombstone());
         found.map(|found| self.key_value(&found)).transpose()
@@ -68,9 +70,9 @@ impl Versions for Keyspace {
 }
 
 impl Keyspace {
-    /// A reader of the present state, in which `revision` is the newest.
-    pub(super) fn reads(&self, revision: i64) -> Reads {
-        Reads {
+    /// Returns a reader of the current state that treats `revision` as the latest revision.
+    pub(super) fn reads(&self, revision: i64) -> TreeReader {
+        TreeReader {
             by_key: self.by_key.view(),
             by_rev: self.by_rev.view(),
             revision,
@@ -79,24 +81,24 @@ impl Keyspace {
     }
 }
 
-/// A reader of one state of the two big trees.
+/// A consistent, immutable view of the by-key and by-revision trees.
 #[derive(Clone, Debug)]
-pub(super) struct Reads {
+pub(super) struct TreeReader {
     pub by_key: View,
     pub by_rev: View,
-    /// The newest revision in `by_key`.
+    /// The latest revision in `by_key`.
     pub revision: i64,
     pub compact_revision: i64,
 }
 
-impl Versions for Reads {
+impl Versions for TreeReader {
     fn version(&self, revision: Revision) -> Result<Option<Record>, StorageError> {
         self.by_rev.get(&revision_key(revision))?.map(|item| Record::decode(item.value)).transpose()
     }
 }
 
-impl Reads {
-    /// The revision that a request reads at.
+impl TreeReader {
+    /// Validates a request's revision and returns the revision to read. 0 or less means the latest.
     pub fn resolve(&self, revision: i64) -> Result<i64, ApiError> {
         match revision {
             r if r <= 0 => Ok(self.revision),
@@ -106,7 +108,7 @@ impl Reads {
         }
     }
 
-    /// Live keys of a range at the newest revision.
+    /// Counts the live keys of a range at the latest revision.
     pub fn count(&self, range: &KeyRange) -> Result<i64, StorageError> {
         if range.is_empty_range() {
             return Ok(0);
@@ -115,24 +117,24 @@ impl Reads {
         Ok(self.by_key.count_live(lower, upper)? as i64)
     }
 
-    /// The live heads of a range at the newest revision.
+    /// Returns the latest version of each live key in a range.
     pub fn live(&self, range: &KeyRange) -> Result<Vec<Record>, StorageError> {
         let mut walk = Walk::new(None, false);
         let mut records = Vec::new();
         loop {
             match walk.step(self, range)? {
-                Met::Live(record) => records.push(record),
-                Met::Nothing => {}
-                Met::End => return Ok(records),
+                WalkStep::Live(record) => records.push(record),
+                WalkStep::Absent => {}
+                WalkStep::End => return Ok(records),
             }
         }
     }
 }
 
-/// A way through the keys of a range, one key at a step.
+/// A cursor that visits the keys of a range, one key per step.
 #[derive(Debug)]
 pub(super) struct Walk {
-    /// The revision to see; `None` is the newest, which heads show by themselves.
+    /// The revision to read at. `None` means the latest, which needs only the by-key tree.
     past: Option<i64>,
     reverse: bool,
     place: Place,
@@ -145,13 +147,13 @@ enum Place {
     End,
 }
 
-/// What a step has come to.
+/// The result of one step of a `Walk`.
 #[derive(Debug)]
-pub(super) enum Met {
-    /// A key with this version.
+pub(super) enum WalkStep {
+    /// A key that exists at the revision, with its version there.
     Live(Record),
     /// A key that does not exist at the revision.
-    Nothing,
+    Absent,
     End,
 }
 
@@ -160,18 +162,18 @@ impl Walk {
         Walk { past, reverse, place: Place::Start }
     }
 
-    /// To the beginning.
+    /// Moves back to the start of the range.
     pub fn restart(&mut self) {
         self.place = Place::Start;
     }
 
-    /// Whether the next step is known to meet nothing.
-    pub fn is_over(&self) -> bool {
+    /// Whether the walk is known to have reached the end of the range.
+    pub fn is_done(&self) -> bool {
         matches!(self.place, Place::End)
     }
 
-    /// The next key. State and range are the same at every step.
-    pub fn step(&mut self, reads: &Reads, range: &KeyRange) -> Result<Met, StorageError> {
+    /// Visits the next key. `reads` and `range` must be the same in every call.
+    pub fn step(&mut self, reads: &TreeReader, range: &KeyRange) -> Result<WalkStep, StorageError> {
         if let Place::Start = self.place {
             if range.is_single() || range.is_empty_range() {
                 self.place = Place::End;
@@ -179,10 +181,10 @@ impl Walk {
             if range.is_single()
                 && let Some(item) = reads.by_key.get(&range.key)?
             {
-                return self.seen(reads, range.key.clone(), item.value, item.live);
+                return self.visit(reads, range.key.clone(), item.value, item.live);
             }
-            if self.is_over() {
-                return Ok(Met::End);
+            if self.is_done() {
+                return Ok(WalkStep::End);
             }
             let mut cursor = reads.by_key.cursor();
             match (self.reverse, range.is_from_key()) {
@@ -192,35 +194,35 @@ impl Walk {
             }
             self.place = Place::At(cursor);
         }
-        let Place::At(cursor) = &mut self.place else { return Ok(Met::End) };
+        let Place::At(cursor) = &mut self.place else { return Ok(WalkStep::End) };
         let entry = if self.reverse { cursor.prev()? } else { cursor.next()? };
         let is_inside = |key: &Bytes| match self.reverse {
             true => *key >= range.key,
             false => before_end(range, key),
         };
         match entry {
-            Some((key, head, live)) if is_inside(&key) => self.seen(reads, key, head, live),
+            Some((key, index_entry, live)) if is_inside(&key) => self.visit(reads, key, index_entry, live),
             _ => {
                 self.place = Place::End;
-                Ok(Met::End)
+                Ok(WalkStep::End)
             }
         }
     }
 
-    fn seen(
+    fn visit(
         &self,
-        reads: &Reads,
+        reads: &TreeReader,
         key: Bytes,
-        head: Bytes,
+        index_entry: Bytes,
         live: bool,
-    ) -> Result<Met, StorageError> {
+    ) -> Result<WalkStep, StorageError> {
         let record = match self.past {
-            None if live => Some(Record::decode_head(key, head)?),
+            None if live => Some(Record::decode_index_entry(key, index_entry)?),
             None => None,
             Some(at) => {
-                reads.find_at(Record::decode_head(key, head)?, at)?.filter(|r| !r.tombstone())
+                reads.find_at(Record::decode_index_entry(key, index_entry)?, at)?.filter(|r| !r.tombstone())
             }
         };
-        Ok(record.map_or(Met::Nothing, Met::Live))
+        Ok(record.map_or(WalkStep::Absent, WalkStep::Live))
     }
 }

@@ -1,19 +1,19 @@
-//! One range, read a turn at a time.
+//! Reads a range incrementally, in time slices.
 //!
 //! ```text
-//! keys of the range ─► live at the revision ─► filters ─► (order) ─► limit ─► handed out
+//! keys of the range ─► live at the revision ─► filters ─► (sort) ─► limit ─► callback
 //! ```
 //!
-//! A range may hold ten keys or ten million. Whoever reads one says how many steps a turn may have,
-//! and does something else between turns: the state that is read does not move meanwhile. What is
-//! held is a place in the tree; only an order that the tree does not have is made in memory
-//! (`RangeRead::held_bytes`), and of that no more than the request's limit can show.
+//! A range may hold ten keys or ten million. The caller gives each slice a budget of steps and can
+//! do other work between slices, because the read uses an immutable view. A read in key order holds
+//! only a tree cursor. Any other order is sorted in memory (`RangeRead::held_bytes`), which keeps
+//! only about as many entries as the request's limit needs.
 //!
-//! A step is about half a microsecond. It knows nothing of threads, answers on the wire, or who
-//! may read what.
+//! A step takes about half a microsecond. Threads, response encoding and permission checks are left
+//! to the caller.
 
 use super::key::revision_key;
-use super::range::{Met, Reads, Versions, Walk, missing};
+use super::range::{WalkStep, TreeReader, Versions, Walk, missing};
 use super::record::Record;
 use super::view::KeyspaceView;
 use crate::btree::Finder;
@@ -22,28 +22,28 @@ use crate::types::reply::{KeyValue, RangeReply};
 use crate::types::{ApiError, Revision, StorageError};
 use bytes::Bytes;
 
-/// What a version in the past costs: it is looked for by revision.
+/// Steps charged per key when reading a past revision, which needs lookups by revision.
 const PAST_STEPS: usize = 4;
-/// What an entry costs that has to be looked up again.
+/// Steps charged for an extra lookup in the by-revision tree.
 const LOOKUP_STEPS: usize = 4;
-/// Bytes that are copied in the time of a step.
+/// Number of bytes that can be copied in the time of one step.
 const STEP_BYTES: usize = 128;
-/// Entries that an order gathers beyond those it needs before it throws the rest away.
-const ORDER_SLACK: usize = 64;
+/// Extra entries that a sort collects, beyond twice the limit, before it discards the excess.
+const SORT_SLACK: usize = 64;
 
-/// How a range ended.
+/// The summary of a completed range read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Totals {
-    /// Whether the limit has left something out.
+    /// Whether the limit cut off any entries.
     pub more: bool,
-    /// Keys of the range, whatever limit and filters have left out.
+    /// Number of keys in the range, regardless of the limit and the filters.
     pub count: i64,
 }
 
-/// An entry of an answer.
+/// One entry of a range's result. Its value is read on demand.
 #[derive(Debug)]
 pub struct Found<'a> {
-    reads: &'a Reads,
+    reads: &'a TreeReader,
     values: &'a mut Finder,
     record: &'a Record,
     keys_only: bool,
@@ -64,28 +64,29 @@ impl Found<'_> {
         Ok(self.record.key_value(value))
     }
 
-    /// The entry without its value, and how long that is: mostly without a look at it.
+    /// Returns the entry without its value, and the value's length. Usually does not read the
+    /// value.
     pub fn outline(&self) -> Result<(KeyValue, usize), StorageError> {
         let len = if self.keys_only { 0 } else { self.reads.value_len(self.record)? };
         Ok((self.record.key_value(Bytes::new()), len))
     }
 }
 
-/// Takes an entry and says how many steps that has cost; `usize::MAX` ends the turn.
+/// A callback that consumes an entry and returns its cost in steps. `usize::MAX` ends the slice.
 pub type Hand<'a> = &'a mut dyn FnMut(&mut Found<'_>) -> Result<usize, StorageError>;
 
-/// The state that is read.
+/// The state that a range is read from.
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     View(KeyspaceView),
     /// An earlier revision whose root is pinned.
-    Pinned(Reads),
-    /// The state in the middle of a txn, which no revision names.
-    State(Reads),
+    Pinned(TreeReader),
+    /// The state in the middle of a txn, which does not correspond to any revision.
+    State(TreeReader),
 }
 
 impl Source {
-    fn reads(&self) -> &Reads {
+    fn reads(&self) -> &TreeReader {
         match self {
             Source::View(view) => view.reads(),
             Source::Pinned(reads) | Source::State(reads) => reads,
@@ -93,35 +94,36 @@ impl Source {
     }
 }
 
-/// See the module's documentation.
+/// A range read in progress, which the caller advances in slices of bounded work.
 #[derive(Debug)]
 pub struct RangeRead {
     source: Source,
-    /// Looks up what heads do not say. Keys that came together have their values side by side.
+    /// Looks up values that are not inline. Keys written together have their values in one leaf.
     values: Finder,
     request: RangeRequest,
     walk: Walk,
-    /// The revision that is read.
+    /// The revision being read.
     at: i64,
     is_past: bool,
-    /// The newest state knows the number of keys without a look at each.
+    /// Maximum number of entries to return; `usize::MAX` if the request has no limit.
     limit: usize,
-    /// Passed the filters, up to the one that shows that there is more.
+    /// Number of keys that passed the filters. Counting stops at `passed_max`, which is usually `limit
+    /// + 1` to detect that there are more.
     passed: usize,
-    enough: usize,
+    passed_max: usize,
     live: i64,
     /// The last live key of the walk, after which a resumed read continues.
     last: Option<Record>,
     /// Live keys that were counted before the read was resumed. They are outside `request.range`.
     live_before: i64,
-    order: Option<Order>,
+    sorter: Option<Sorter>,
     stage: Stage,
 }
 
-/// The position of a range read that holds no pages. It continues at the same revision in a later view.
+/// A paused range read that holds no pages. It resumes at the same revision in a later view.
 #[derive(Debug)]
 pub struct SuspendedRead {
-    /// Narrowed to the keys that are left, and fixed at the revision.
+    /// The request, narrowed to the remaining keys and fixed at the revision being read.
     request: RangeRequest,
     passed: usize,
     live: i64,
@@ -129,7 +131,8 @@ pub struct SuspendedRead {
 }
 
 impl SuspendedRead {
-    /// Fails if the revision has been compacted in the meantime. The read cannot be rewound.
+    /// Resumes the read in `view`. Fails if the revision has been compacted in the meantime. A
+    /// resumed read cannot be rewound.
     pub fn resume(self, view: KeyspaceView) -> Result<RangeRead, ApiError> {
         let mut read = view.read(self.request)?;
         (read.passed, read.live, read.live_before) = (self.passed, self.live, self.live);
@@ -141,13 +144,13 @@ impl SuspendedRead {
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Walking,
-    /// The order is complete, and handed out from this entry on.
+    /// Sorting is complete. Holds the index of the next entry to emit.
     Ordered(usize, Totals),
-    Over(Totals),
+    Done(Totals),
 }
 
 impl RangeRead {
-    /// `at` is the revision that the source resolves the request's to.
+    /// Starts a read at revision `at`, which is `request.revision` as resolved by `source`.
     pub(super) fn new(source: Source, request: RangeRequest, at: i64) -> RangeRead {
         let is_past = at < source.reads().revision;
         let by_key = request.sort_target == SortTarget::Key;
@@ -156,11 +159,11 @@ impl RangeRead {
             ..=0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
-        // An unsorted range with another target than the key is sorted, but among the first
-        // `limit + 1` keys only: etcd cuts before it notices the target.
+        // With a sort target other than the key but no sort order, etcd applies the limit first,
+        // and so sorts only the first `limit + 1` keys.
         let cuts_first = request.sort_order == SortOrder::None && !has_filters(&request);
-        let enough = if by_key || cuts_first { limit.saturating_add(1) } else { usize::MAX };
-        let order = (!by_key && !request.count_only).then(|| Order::new(&request, limit));
+        let passed_max = if by_key || cuts_first { limit.saturating_add(1) } else { usize::MAX };
+        let sorter = (!by_key && !request.count_only).then(|| Sorter::new(&request, limit));
         RangeRead {
             walk: Walk::new(is_past.then_some(at), reverse),
             values: source.reads().by_rev.finder(),
@@ -170,47 +173,47 @@ impl RangeRead {
             is_past,
             limit,
             passed: 0,
-            enough,
+            passed_max,
             live: 0,
             last: None,
             live_before: 0,
-            order,
+            sorter,
             stage: Stage::Walking,
         }
     }
 
-    /// The newest revision of the state that is read.
+    /// Returns the latest revision of the state being read.
     pub fn revision(&self) -> i64 {
         self.source.reads().revision
     }
 
-    /// What an order takes in memory.
+    /// Returns the bytes of memory used for sorting.
     pub fn held_bytes(&self) -> usize {
-        self.order.as_ref().map_or(0, |order| order.bytes)
+        self.sorter.as_ref().map_or(0, |sorter| sorter.bytes)
     }
 
-    /// Goes on for about as many steps as are left and hands out what is found. Gives the totals once
-    /// all is.
+    /// Runs for about `left` steps, subtracts them from `left`, and passes each entry to the
+    /// callback. Returns the totals once the read is complete.
     pub fn turn(
         &mut self,
         left: &mut usize,
-        hand: Hand<'_>,
+        emit: Hand<'_>,
     ) -> Result<Option<Totals>, StorageError> {
         loop {
             let cost = match self.stage {
-                Stage::Over(totals) => return Ok(Some(totals)),
+                Stage::Done(totals) => return Ok(Some(totals)),
                 _ if *left == 0 => return Ok(None),
-                Stage::Walking => self.walk(hand)?,
-                Stage::Ordered(at, totals) => self.next_ordered(at, totals, hand)?,
+                Stage::Walking => self.walk(emit)?,
+                Stage::Ordered(at, totals) => self.next_ordered(at, totals, emit)?,
             };
             *left = left.saturating_sub(cost);
         }
     }
 
-    /// The position after what has been handed out. `None` for a read that is sorted in memory or
-    /// that sees the middle of a txn.
+    /// Captures the position after the last emitted entry. Returns `None` for a read that is sorted
+    /// in memory or that reads the middle of a txn.
     pub fn suspend(&self) -> Option<SuspendedRead> {
-        if self.order.is_some() || matches!(self.source, Source::State(_)) {
+        if self.sorter.is_some() || matches!(self.source, Source::State(_)) {
             return None;
         }
         let (mut request, mut stage) = (self.request.clone(), self.stage);
@@ -222,32 +225,32 @@ impl RangeRead {
             } else if key > &request.range.key[..] {
                 request.range.end = Bytes::copy_from_slice(key);
             } else {
-                // No key is left, and an end of one zero byte would mean all of them.
-                stage = Stage::Over(Totals { more: self.passed > self.limit, count: self.live });
+                // No key is left. Setting the range end to "\0" would select all keys instead.
+                stage = Stage::Done(Totals { more: self.passed > self.limit, count: self.live });
             }
         }
         Some(SuspendedRead { request, passed: self.passed, live: self.live, stage })
     }
 
-    /// Everything at once.
-    pub(super) fn whole(mut self) -> Result<RangeReply, StorageError> {
+    /// Runs the read to completion and returns all entries.
+    pub(super) fn read_all(mut self) -> Result<RangeReply, StorageError> {
         let mut kvs = Vec::new();
         let totals = self.turn(&mut { usize::MAX }, &mut |found| {
             kvs.push(found.key_value()?);
             Ok(0)
         })?;
-        let Totals { more, count } = totals.expect("nothing has ended the turn");
+        let Totals { more, count } = totals.expect("an unlimited step budget runs to completion");
         Ok(RangeReply { kvs, more, count })
     }
 
-    /// The same entries once more, from the first. An order is not made again.
+    /// Restarts from the first entry. A completed sort is reused.
     pub fn rewind(&mut self) {
-        assert_eq!(self.live_before, 0, "a resumed read has forgotten its first keys");
-        match (self.stage, &self.order) {
-            (Stage::Ordered(_, totals) | Stage::Over(totals), Some(_)) => {
+        assert_eq!(self.live_before, 0, "a resumed read cannot be rewound");
+        match (self.stage, &self.sorter) {
+            (Stage::Ordered(_, totals) | Stage::Done(totals), Some(_)) => {
                 self.stage = Stage::Ordered(0, totals);
             }
-            // Still gathering: nothing was handed out.
+            // Still collecting entries to sort, so nothing has been emitted.
             (_, Some(_)) => {}
             (_, None) => {
                 self.walk.restart();
@@ -257,34 +260,34 @@ impl RangeRead {
         }
     }
 
-    fn walk(&mut self, hand: Hand<'_>) -> Result<usize, StorageError> {
+    fn walk(&mut self, emit: Hand<'_>) -> Result<usize, StorageError> {
         let reads = self.source.reads();
         if self.request.count_only && !self.is_past {
             let count = self.live_before + reads.count(&self.request.range)?;
-            self.stage = Stage::Over(Totals { more: false, count });
+            self.stage = Stage::Done(Totals { more: false, count });
             return Ok(1);
         }
         let cost = if self.is_past { PAST_STEPS } else { 1 };
         let mut more_cost = 0;
-        if let Met::Live(record) = self.walk.step(reads, &self.request.range)? {
+        if let WalkStep::Live(record) = self.walk.step(reads, &self.request.range)? {
             self.live += 1;
-            let is_wanted = !self.request.count_only && self.passed < self.enough;
+            let is_wanted = !self.request.count_only && self.passed < self.passed_max;
             if is_wanted && passes(&self.request, &record) {
                 self.passed += 1;
-                if let Some(order) = &mut self.order {
-                    more_cost = order.add(reads, &record)?;
+                if let Some(sorter) = &mut self.sorter {
+                    more_cost = sorter.add(reads, &record)?;
                 } else if self.passed <= self.limit {
                     let (keys_only, values) = (self.request.keys_only, &mut self.values);
                     let before = values.descents();
-                    more_cost = hand(&mut Found { reads, values, record: &record, keys_only })?;
+                    more_cost = emit(&mut Found { reads, values, record: &record, keys_only })?;
                     more_cost = more_cost.saturating_add(self.values.descents() - before);
                 }
             }
             self.last = Some(record);
         }
-        if self.walk.is_over() {
+        if self.walk.is_done() {
             self.end(self.live);
-        } else if self.passed == self.enough && !self.is_past {
+        } else if self.passed == self.passed_max && !self.is_past {
             self.end(self.live_before + reads.count(&self.request.range)?);
         }
         Ok(cost.saturating_add(more_cost))
@@ -298,12 +301,12 @@ impl RangeRead {
         {
             view.pin();
         }
-        self.stage = match &mut self.order {
-            Some(order) => {
-                order.cut();
+        self.stage = match &mut self.sorter {
+            Some(sorter) => {
+                sorter.sort_and_truncate();
                 Stage::Ordered(0, totals)
             }
-            None => Stage::Over(totals),
+            None => Stage::Done(totals),
         };
     }
 
@@ -311,18 +314,18 @@ impl RangeRead {
         &mut self,
         at: usize,
         totals: Totals,
-        hand: Hand<'_>,
+        emit: Hand<'_>,
     ) -> Result<usize, StorageError> {
-        let order = self.order.as_ref().expect("what is handed out in order has one");
-        let Some((_, revision)) = order.entries.get(at) else {
-            self.stage = Stage::Over(totals);
+        let sorter = self.sorter.as_ref().expect("a sorted read has a sorter");
+        let Some((_, revision)) = sorter.entries.get(at) else {
+            self.stage = Stage::Done(totals);
             return Ok(1);
         };
         let reads = self.source.reads();
         let record = reads.version(*revision)?.ok_or_else(|| missing(*revision))?;
         self.stage = Stage::Ordered(at + 1, totals);
         let (keys_only, values) = (self.request.keys_only, &mut self.values);
-        let cost = hand(&mut Found { reads, values, record: &record, keys_only })?;
+        let cost = emit(&mut Found { reads, values, record: &record, keys_only })?;
         Ok(cost.saturating_add(LOOKUP_STEPS))
     }
 }
@@ -346,63 +349,63 @@ fn passes(request: &RangeRequest, record: &Record) -> bool {
         && inside(record.create, request.min_create_revision, request.max_create_revision)
 }
 
-/// The first entries in an order of the request's.
+/// Sorts entries by a target other than the key, and keeps the first `limit` of them.
 #[derive(Debug)]
-struct Order {
+struct Sorter {
     target: SortTarget,
     descending: bool,
-    /// How many can be shown.
+    /// Maximum number of entries to return.
     limit: usize,
-    /// Equal ones in key order.
-    entries: Vec<(By, Revision)>,
+    /// Sort keys with their records' revisions. Ties stay in key order.
+    entries: Vec<(SortKey, Revision)>,
     bytes: usize,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum By {
+enum SortKey {
     Number(i64),
     Value(Box<[u8]>),
 }
 
-impl By {
+impl SortKey {
     fn bytes(&self) -> usize {
         let value = match self {
-            By::Number(_) => 0,
-            By::Value(value) => value.len(),
+            SortKey::Number(_) => 0,
+            SortKey::Value(value) => value.len(),
         };
-        size_of::<(By, Revision)>() + value
+        size_of::<(SortKey, Revision)>() + value
     }
 }
 
-impl Order {
-    fn new(request: &RangeRequest, limit: usize) -> Order {
+impl Sorter {
+    fn new(request: &RangeRequest, limit: usize) -> Sorter {
         let descending = request.sort_order == SortOrder::Descend;
-        Order { target: request.sort_target, descending, limit, entries: Vec::new(), bytes: 0 }
+        Sorter { target: request.sort_target, descending, limit, entries: Vec::new(), bytes: 0 }
     }
 
-    fn add(&mut self, reads: &Reads, record: &Record) -> Result<usize, StorageError> {
+    fn add(&mut self, reads: &TreeReader, record: &Record) -> Result<usize, StorageError> {
         let mut cost = 1;
         let by = match self.target {
-            SortTarget::Version => By::Number(record.version),
-            SortTarget::Create => By::Number(record.create),
-            SortTarget::Mod => By::Number(record.revision.main),
+            SortTarget::Version => SortKey::Number(record.version),
+            SortTarget::Create => SortKey::Number(record.create),
+            SortTarget::Mod => SortKey::Number(record.revision.main),
             SortTarget::Value => {
                 let value = reads.value_of(record)?;
                 cost += LOOKUP_STEPS + value.len() / STEP_BYTES;
-                By::Value(value.as_ref().into())
+                SortKey::Value(value.as_ref().into())
             }
             SortTarget::Key => unreachable!("the tree has the keys in order"),
         };
         self.bytes += by.bytes();
         self.entries.push((by, record.revision));
-        if self.entries.len() >= self.limit.saturating_mul(2).saturating_add(ORDER_SLACK) {
-            self.cut();
+        if self.entries.len() >= self.limit.saturating_mul(2).saturating_add(SORT_SLACK) {
+            self.sort_and_truncate();
         }
         Ok(cost)
     }
 
-    /// Sorts, and lets go of what the limit does not show.
-    fn cut(&mut self) {
+    /// Sorts the entries and discards those beyond the limit.
+    fn sort_and_truncate(&mut self) {
         let descending = self.descending;
         self.entries.sort_by(|(a, _), (b, _)| if descending { b.cmp(a) } else { a.cmp(b) });
         if self.entries.len() > self.limit {

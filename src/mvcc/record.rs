@@ -1,41 +1,42 @@
-//! One version of one key, as both trees store it.
+//! The encoding of one version of a key, in the by-revision and by-key trees.
 //!
 //! ```text
-//! flags (1)   1 tombstone · 2 the value is not here but in the by-revision tree · 4 has a lease
-//!             8 the key is not here but the tree's
+//! flags (1)   1 tombstone · 2 the value is only in the by-revision tree · 4 has a lease
+//!             8 the key is omitted, because it is the tree's key
 //! main, sub                                          varints
 //! create revision, version, [lease, zigzag]          varints, absent in a tombstone
 //! depth, count, count × (main − ancestor's main, ancestor's sub)     varints
 //! [key length (varint), key,] value (the rest)
 //! ```
 //!
-//! The by-revision tree has every record whole, in the order in which they came: a put adds to its
-//! right edge, so a value is written once and near its neighbours in time. The by-key tree has one
-//! record per key, its *head*: what there is to say of the newest version, without the key. A value
-//! of a few bytes is in the head as well, which then costs no more and saves the second lookup; any
-//! other is named by its length (a varint), so that what measures an answer need not look at values.
-//! So the by-key tree, whose leaves are changed all over the place, is a small part of the whole.
+//! The by-revision tree holds every record in full, in write order. A put appends to its right
+//! edge, so a value is written once, next to values written at about the same time. The by-key tree
+//! holds one *index entry* per key: the record of the key's latest version, without the key. A
+//! value of a few bytes is inlined there, which costs little and saves a second lookup. A larger
+//! value is replaced by its length (a varint), so that a response can be sized without reading
+//! values. This keeps the by-key tree small, which matters because writes change its leaves at
+//! random.
 //!
 //! ## Ancestors: how an old version is found
 //!
-//! There is no index of old versions. A record names older records of its key: its parent (the
-//! version it replaced) first, then ever farther ones. With `depth` counting the versions of a
-//! key from 1, the record at depth `d` names the depths that remain when the lowest set bits of
-//! `d − 1` are cleared one after the other:
+//! There is no index of old versions. Instead, a record points to older records of its key: first
+//! its parent (the version it replaced), then increasingly distant ones. With `depth` numbering the
+//! versions of a key from 1, the record at depth `d` points to `d − 1` and to the depths obtained
+//! by clearing the lowest set bits of `d − 1` one at a time:
 //!
 //! ```text
 //! depth   9 → 8             13 → 12, 8            16 → 15, 14, 12, 8
 //! ```
 //!
-//! A search hops to the farthest ancestor that is still too new, and halves the distance each
-//! time: a key with a million versions is searched in about twenty steps, a put adds no
-//! tree entry for its history, and a compaction finds the version to drop in the record that
-//! replaced it. Ancestors at or below the compact revision, the parent aside, are left out:
-//! no search may go there. All of it depends on the log alone, so it is the same on every node.
+//! A search hops to the farthest ancestor that is still too new, which halves the distance each
+//! time. A key with a million versions is searched in about twenty steps, a put adds no extra tree
+//! entry for history, and compaction finds an obsolete version through the record that replaced it.
+//! Ancestors at or below the compact revision are omitted, except for the parent, because no search
+//! may reach them. The pointers depend only on the Raft log, so they are the same on every node.
 //!
-//! Why not a tree entry for each old version? It would double the by-key work of every put and
-//! of every compacted revision to speed up a read that is rare: lists at a recent revision are
-//! served from pinned roots.
+//! Why not an index entry for each old version? That would double the by-key work of every put and
+//! of every compacted revision, only to speed up a rare kind of read: lists at a recent revision
+//! are served from pinned roots.
 
 use crate::types::reply::KeyValue;
 use crate::types::{LeaseId, Revision, StorageError};
@@ -46,11 +47,11 @@ const VALUE_APART: u8 = 2;
 const LEASED: u8 = 4;
 const KEY_APART: u8 = 8;
 
-/// Values up to this size are stored by key as well. Larger ones would make ranges without values,
-/// counts and the by-key leaves that a put rewrites pay for values.
+/// Maximum size in bytes of a value that is also stored in the by-key tree. Inlining larger values
+/// would slow down keys-only ranges and counts, and enlarge the leaves that each put rewrites.
 pub(super) const INLINE_VALUE_MAX: usize = 32;
 
-/// A decoded record. Cheap to make: key and value stay slices of what is stored.
+/// A decoded record. Decoding is cheap, because the key and value are slices of the stored bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     pub revision: Revision,
@@ -63,7 +64,7 @@ pub(super) struct Record {
     raw: Bytes,
 }
 
-/// What a new record says. A tombstone has `value: None`.
+/// The fields of a record to be written. A tombstone has `value: None`.
 #[derive(Clone, Copy, Debug)]
 pub struct NewRecord<'a> {
     pub revision: Revision,
@@ -74,15 +75,15 @@ pub struct NewRecord<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// Where the parts of an encoded record begin.
+/// The offsets of the sections of an encoded record, and its depth.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Parts {
     depth: u64,
-    /// Offset, count.
+    /// Offset and number of the ancestor pointers.
     ancestors: (usize, usize),
-    /// The end of what is neither key nor value.
-    about: usize,
-    /// The value is the rest.
+    /// Offset at which the metadata ends and the key or value begins.
+    metadata_end: usize,
+    /// Offset of the value, which extends to the end of the record.
     value_at: usize,
 }
 
@@ -92,16 +93,16 @@ impl NewRecord<'_> {
         tombstone | if self.lease.is_none() { 0 } else { LEASED }
     }
 
-    /// As [`Record::is_live`].
+    /// Whether clients can see this version; see [`Record::is_live`].
     pub fn is_live(&self) -> bool {
         self.value.is_some() && !self.key.is_empty()
     }
 
-    /// Encodes a version that replaces `parent`, into `out`, which must be empty. Ancestors at or below
-    /// `compact` are left out, the parent aside; a parent that is a tombstone before `compact` is gone
-    /// already.
+    /// Encodes this version as the successor of `parent` into `out`, which must be empty. Ancestors
+    /// at or below the compact revision `compact` are omitted, except for the parent. A parent that
+    /// is a tombstone below `compact` counts as already removed.
     pub(super) fn put(&self, parent: Option<&Record>, compact: i64, out: &mut Vec<u8>) -> Parts {
-        assert!(out.is_empty(), "a record's parts are counted from its beginning");
+        assert!(out.is_empty(), "record offsets assume an empty buffer");
         let parent = parent.filter(|p| !(p.tombstone() && p.revision.main < compact));
         let (depth, inherited) = match parent {
             None => (1, Vec::new()),
@@ -129,22 +130,22 @@ impl NewRecord<'_> {
             put_varint(out, (self.revision.main - ancestor.main) as u64);
             put_varint(out, ancestor.sub as u64);
         }
-        let about = out.len();
+        let metadata_end = out.len();
         put_varint(out, self.key.len() as u64);
         out.extend_from_slice(self.key);
         let value_at = out.len();
         out.extend_from_slice(value);
-        Parts { depth, ancestors, about, value_at }
+        Parts { depth, ancestors, metadata_end, value_at }
     }
 }
 
 impl Parts {
-    /// Appends what the by-key tree stores for the whole record `raw`.
-    pub fn put_head(&self, raw: &[u8], out: &mut Vec<u8>) {
+    /// Appends the by-key index entry for the full record `raw` to `out`.
+    pub fn put_index_entry(&self, raw: &[u8], out: &mut Vec<u8>) {
         let value = &raw[self.value_at..];
         let is_apart = value.len() > INLINE_VALUE_MAX;
         let flags = out.len();
-        out.extend_from_slice(&raw[..self.about]);
+        out.extend_from_slice(&raw[..self.metadata_end]);
         out[flags] |= KEY_APART;
         if is_apart {
             out[flags] |= VALUE_APART;
@@ -156,7 +157,7 @@ impl Parts {
 }
 
 impl Record {
-    /// A version that replaces `parent`; see [`NewRecord::put`].
+    /// Encodes `new` as the successor of `parent`; see [`NewRecord::put`].
     pub fn encode(new: &NewRecord<'_>, parent: Option<&Record>, compact: i64) -> Record {
         let mut out = Vec::new();
         let parts = new.put(parent, compact, &mut out);
@@ -173,26 +174,26 @@ impl Record {
         }
     }
 
-    /// What a child inherits of this record's ancestors.
+    /// Returns the ancestors of this record that its successor also points to.
     fn inherited(&self, compact: i64) -> Vec<Revision> {
         let skip = self.parts.depth.trailing_zeros() as usize;
         self.ancestors().skip(skip).take_while(|a| a.main > compact).collect()
     }
 
-    /// One of the by-revision tree.
+    /// Decodes a record from the by-revision tree.
     pub fn decode(raw: Bytes) -> Result<Record, StorageError> {
         Record::parse(None, raw).ok_or_else(|| {
             StorageError::corrupt("keyspace", 0, "a key version record", "invalid data")
         })
     }
 
-    /// The one that the by-key tree has under `key`.
-    pub fn decode_head(key: Bytes, raw: Bytes) -> Result<Record, StorageError> {
-        Record::parse(Some(key), raw).ok_or_else(no_head)
+    /// Decodes the index entry that the by-key tree stores under `key`.
+    pub fn decode_index_entry(key: Bytes, raw: Bytes) -> Result<Record, StorageError> {
+        Record::parse(Some(key), raw).ok_or_else(invalid_index_entry)
     }
 
     fn parse(key: Option<Bytes>, raw: Bytes) -> Option<Record> {
-        let mut reader = Scan { bytes: &raw, at: 1 };
+        let mut reader = VarintReader { bytes: &raw, at: 1 };
         let flags = *raw.first()?;
         let main = reader.positive()?;
         let sub = reader.positive()?;
@@ -216,7 +217,7 @@ impl Record {
             }
             reader.positive()?;
         }
-        let about = reader.at;
+        let metadata_end = reader.at;
         let key = if flags & KEY_APART != 0 {
             key?
         } else {
@@ -232,7 +233,7 @@ impl Record {
             version,
             lease,
             flags,
-            parts: Parts { depth, ancestors, about, value_at },
+            parts: Parts { depth, ancestors, metadata_end, value_at },
             key,
             raw,
         })
@@ -241,8 +242,9 @@ impl Record {
     pub fn tombstone(&self) -> bool {
         self.flags & TOMBSTONE != 0
     }
-    /// Whether clients can see it. A version of no key is the last of the revisions that a restore has
-    /// left out: etcd leaves it behind and counts it in its hashes.
+    /// Whether clients can see this version. A version of the empty key is invisible: it marks the
+    /// last revision that a restore skipped. etcd writes such a marker and includes it in its
+    /// hashes.
     pub fn is_live(&self) -> bool {
         !self.tombstone() && !self.key.is_empty()
     }
@@ -252,40 +254,41 @@ impl Record {
     pub fn key(&self) -> &Bytes {
         &self.key
     }
-    /// The value, unless it is kept by revision only.
+    /// Returns the value, or `None` if it is stored only in the by-revision tree.
     pub fn value(&self) -> Option<Bytes> {
         (self.flags & VALUE_APART == 0).then(|| self.raw.slice(self.parts.value_at..))
     }
-    /// The value's bytes without sharing them, unless it is kept by revision only.
+    /// Borrows the value, or returns `None` if it is stored only in the by-revision tree.
     pub fn value_bytes(&self) -> Option<&[u8]> {
         (self.flags & VALUE_APART == 0).then(|| &self.raw[self.parts.value_at..])
     }
-    /// How long the value is, if that is known here.
+    /// Returns the value's length, if this record contains it.
     pub fn value_len(&self) -> Option<usize> {
         if self.flags & VALUE_APART == 0 {
             return Some(self.raw.len() - self.parts.value_at);
         }
-        usize::try_from(Scan { bytes: &self.raw, at: self.parts.value_at }.varint()?).ok()
+        usize::try_from(VarintReader { bytes: &self.raw, at: self.parts.value_at }.varint()?).ok()
     }
-    /// The version that this one replaced, unless that was gone already.
+    /// Returns the revision of the version that this one replaced, unless that was already
+    /// compacted.
     pub fn parent(&self) -> Option<Revision> {
         self.ancestors().next()
     }
     /// Older versions of the key, newest (the parent) first.
     pub fn ancestors(&self) -> impl Iterator<Item = Revision> + '_ {
-        let mut reader = Scan { bytes: &self.raw, at: self.parts.ancestors.0 };
+        let mut reader = VarintReader { bytes: &self.raw, at: self.parts.ancestors.0 };
         (0..self.parts.ancestors.1).map_while(move |_| {
             let main = self.revision.main - reader.positive()?;
             Some(Revision::new(main, reader.positive()?))
         })
     }
-    /// What the by-key tree stores for this whole record.
-    pub fn head(&self) -> Bytes {
-        let mut out = Vec::with_capacity(self.parts.about + INLINE_VALUE_MAX);
-        self.parts.put_head(&self.raw, &mut out);
+    /// Returns the by-key index entry for this full record.
+    pub fn index_entry(&self) -> Bytes {
+        let mut out = Vec::with_capacity(self.parts.metadata_end + INLINE_VALUE_MAX);
+        self.parts.put_index_entry(&self.raw, &mut out);
         Bytes::from(out)
     }
-    /// As a client sees it, with the given value.
+    /// Returns the key-value pair that a client sees, with the given value.
     pub fn key_value(&self, value: Bytes) -> KeyValue {
         KeyValue {
             key: self.key.clone(),
@@ -298,23 +301,23 @@ impl Record {
     }
 }
 
-/// Of a head: whether it is a tombstone's, and its lease.
-pub(super) fn about_head(raw: &[u8]) -> Result<(bool, LeaseId), StorageError> {
+/// Returns whether an encoded index entry is a tombstone, and its lease.
+pub(super) fn tombstone_and_lease(raw: &[u8]) -> Result<(bool, LeaseId), StorageError> {
     let read = || {
         let flags = *raw.first()?;
         if flags & (TOMBSTONE | LEASED) != LEASED {
             return Some((flags & TOMBSTONE != 0, LeaseId::NONE));
         }
-        let mut scan = Scan { bytes: raw, at: 1 };
+        let mut scan = VarintReader { bytes: raw, at: 1 };
         for _ in ["main", "sub", "create", "version"] {
             scan.positive()?;
         }
         Some((false, LeaseId(scan.signed()?)))
     };
-    read().ok_or_else(no_head)
+    read().ok_or_else(invalid_index_entry)
 }
 
-fn no_head() -> StorageError {
+fn invalid_index_entry() -> StorageError {
     StorageError::corrupt("keyspace", 0, "the record of a key's newest version", "invalid data")
 }
 
@@ -334,13 +337,13 @@ pub(super) fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
 }
 
-/// Reads varints; `None` at the end of the bytes or for a number that does not fit.
-pub(super) struct Scan<'a> {
+/// A varint reader. Its methods return `None` at the end of the input or on overflow.
+pub(super) struct VarintReader<'a> {
     pub bytes: &'a [u8],
     pub at: usize,
 }
 
-impl Scan<'_> {
+impl VarintReader<'_> {
     pub fn varint(&mut self) -> Option<u64> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
@@ -356,7 +359,7 @@ impl Scan<'_> {
         }
         None
     }
-    /// A varint that fits a non-negative i64.
+    /// Reads a varint that fits in a non-negative `i64`.
     pub fn positive(&mut self) -> Option<i64> {
         i64::try_from(self.varint()?).ok()
     }
@@ -398,12 +401,12 @@ mod tests {
         }
     }
 
-    /// Stores of format 1 repeat the key in the head, and values of up to half a kilobyte.
+    /// In store format 1, an index entry includes the key, and values of up to 512 bytes.
     #[test]
-    fn heads_of_before_are_read() {
+    fn format_1_index_entries_are_read() {
         let whole = make(9, None, -1);
-        let head = Record::decode_head(Bytes::from_static(b"key"), whole.raw().clone()).unwrap();
-        assert_eq!((head.key(), head.value()), (whole.key(), whole.value()));
+        let index_entry = Record::decode_index_entry(Bytes::from_static(b"key"), whole.raw().clone()).unwrap();
+        assert_eq!((index_entry.key(), index_entry.value()), (whole.key(), whole.value()));
     }
 
     #[test]
@@ -436,15 +439,15 @@ mod tests {
             prop_assert_eq!(record.lease, lease);
             prop_assert_eq!(record.key(), &key[..]);
             prop_assert_eq!(record.tombstone(), value.is_none());
-            let head = Record::decode_head(Bytes::from(key.clone()), record.head()).unwrap();
-            prop_assert_eq!(head.key(), &key[..]);
-            prop_assert_eq!(head.value_len(), value.as_ref().map(Vec::len).or(Some(0)));
+            let index_entry = Record::decode_index_entry(Bytes::from(key.clone()), record.index_entry()).unwrap();
+            prop_assert_eq!(index_entry.key(), &key[..]);
+            prop_assert_eq!(index_entry.value_len(), value.as_ref().map(Vec::len).or(Some(0)));
             if value.as_ref().is_none_or(|value| value.len() <= INLINE_VALUE_MAX) {
-                prop_assert_eq!(head.value(), record.value());
+                prop_assert_eq!(index_entry.value(), record.value());
             } else {
-                prop_assert_eq!(head.value(), None);
+                prop_assert_eq!(index_entry.value(), None);
             }
-            prop_assert_eq!(head.ancestors().collect::<Vec<_>>(), record.ancestors().collect::<Vec<_>>());
+            prop_assert_eq!(index_entry.ancestors().collect::<Vec<_>>(), record.ancestors().collect::<Vec<_>>());
             if let Some(value) = value {
                 prop_assert_eq!(record.create, create);
                 prop_assert_eq!(record.version, version);
@@ -455,9 +458,9 @@ mod tests {
         #[test]
         fn garbage_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             let raw = Bytes::from(bytes);
-            let found = [Record::decode(raw.clone()), Record::decode_head(Bytes::new(), raw)];
+            let found = [Record::decode(raw.clone()), Record::decode_index_entry(Bytes::new(), raw)];
             for record in found.into_iter().flatten() {
-                let _ = (record.ancestors().count(), record.value_len(), record.head());
+                let _ = (record.ancestors().count(), record.value_len(), record.index_entry());
             }
         }
 
@@ -466,7 +469,7 @@ mod tests {
             let mut out = Vec::new();
             put_varint(&mut out, value);
             put_varint(&mut out, zigzag(signed));
-            let mut scan = Scan { bytes: &out, at: 0 };
+            let mut scan = VarintReader { bytes: &out, at: 0 };
             prop_assert_eq!(scan.varint(), Some(value));
             prop_assert_eq!(scan.signed(), Some(signed));
             prop_assert_eq!(scan.varint(), None);

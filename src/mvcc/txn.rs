@@ -1,13 +1,13 @@
-//! Txns: compares choose a branch at every level first, then the taken path is checked as a
-//! whole, then it runs.
+//! Txns run in three phases: the compares select a branch at every nesting level, the selected
+//! operations are validated, and then they are executed.
 //!
-//! Ranges decide nothing, so they are not read while the txn runs: what each would see is held on to
-//! (`LateRange`), and whoever waits for the answer reads it afterwards, in its own time. Where nobody
-//! waits, nothing is read.
+//! Ranges cannot affect a txn's outcome, so apply does not read them. It captures the state that
+//! each range sees (`LateRange`), and the member that serves the client reads it afterwards. The
+//! other members read nothing.
 
 use super::apply::{ReadError, Write};
 use super::key::lease_key;
-use super::range::{Met, Reads, Versions, Walk};
+use super::range::{WalkStep, TreeReader, Versions, Walk};
 use super::reading::{RangeRead, Source};
 use super::record::Record;
 use super::view::KeyspaceView;
@@ -21,11 +21,11 @@ use crate::types::reply::{ReplyOp, TxnReply};
 use crate::types::{ApiError, StorageError};
 use std::cmp::Ordering;
 
-/// Which branches a txn takes: decided up front against the state before it, nested txns along
-/// the taken path included, so that no operation of the txn can sway a compare in it.
+/// The branches that a txn and its nested txns take. They are all decided against the state before
+/// the txn, so that none of its operations can affect its compares.
 struct Plan {
     succeeded: bool,
-    /// One for each nested txn of the taken branch, in order.
+    /// The plan of each nested txn in the selected branch, in order.
     nested: Vec<Plan>,
 }
 
@@ -40,50 +40,50 @@ fn nested_of(ops: &[RequestOp]) -> impl Iterator<Item = &TxnRequest> {
     })
 }
 
-/// Finds out whether the compares of a txn hold, a few keys at a time.
+/// Evaluates the compares of a txn incrementally.
 #[derive(Debug, Default)]
-struct Judge {
-    /// Compares that hold.
-    held: usize,
-    /// The keys of the next one, and whether there was any.
-    under_way: Option<(Walk, bool)>,
+struct CompareEvaluator {
+    /// Number of compares that have succeeded so far.
+    satisfied: usize,
+    /// The walk over the current compare's range, and whether it has found a live key.
+    current: Option<(Walk, bool)>,
 }
 
-impl Judge {
-    /// Looks at up to `steps` keys; the verdict, once there is one.
+impl CompareEvaluator {
+    /// Checks up to `steps` keys. Returns whether all compares hold, once that is known.
     fn turn(
         &mut self,
-        reads: &Reads,
+        reads: &TreeReader,
         compares: &[Compare],
         steps: usize,
     ) -> Result<Option<bool>, StorageError> {
         for _ in 0..steps {
-            let Some(compare) = compares.get(self.held) else { return Ok(Some(true)) };
+            let Some(compare) = compares.get(self.satisfied) else { return Ok(Some(true)) };
             let new = || (Walk::new(None, false), false);
-            let (walk, any) = self.under_way.get_or_insert_with(new);
+            let (walk, any) = self.current.get_or_insert_with(new);
             match walk.step(reads, &compare.range)? {
-                Met::Live(head) => {
+                WalkStep::Live(latest) => {
                     *any = true;
-                    if !reads.holds(compare, Some(&head))? {
+                    if !reads.holds(compare, Some(&latest))? {
                         return Ok(Some(false));
                     }
                 }
-                Met::Nothing => {}
-                Met::End if *any || reads.holds(compare, None)? => {
-                    self.held += 1;
-                    self.under_way = None;
+                WalkStep::Absent => {}
+                WalkStep::End if *any || reads.holds(compare, None)? => {
+                    self.satisfied += 1;
+                    self.current = None;
                 }
-                Met::End => return Ok(Some(false)),
+                WalkStep::End => return Ok(Some(false)),
             }
         }
         Ok(None)
     }
 }
 
-impl Reads {
+impl TreeReader {
     fn plan(&self, txn: &TxnRequest) -> Result<Plan, StorageError> {
-        let verdict = Judge::default().turn(self, &txn.compare, usize::MAX)?;
-        let succeeded = verdict.expect("there is a verdict after the last key");
+        let verdict = CompareEvaluator::default().turn(self, &txn.compare, usize::MAX)?;
+        let succeeded = verdict.expect("an unlimited step budget runs to completion");
         let mut plan = Plan { succeeded, nested: Vec::new() };
         for nested in nested_of(taken(txn, &plan)) {
             plan.nested.push(self.plan(nested)?);
@@ -91,18 +91,18 @@ impl Reads {
         Ok(plan)
     }
 
-    /// One compare against one key; a missing key is zero in every number and fails every
-    /// compare of its value.
-    fn holds(&self, compare: &Compare, head: Option<&Record>) -> Result<bool, StorageError> {
-        let number = |of: fn(&Record) -> i64, with: i64| head.map_or(0, of).cmp(&with);
+    /// Evaluates one compare against one key. For a missing key, all numeric fields are zero and
+    /// every value compare fails.
+    fn holds(&self, compare: &Compare, latest: Option<&Record>) -> Result<bool, StorageError> {
+        let number = |of: fn(&Record) -> i64, with: i64| latest.map_or(0, of).cmp(&with);
         let order = match &compare.target {
             CompareTarget::Version(with) => number(|r| r.version, *with),
             CompareTarget::Create(with) => number(|r| r.create, *with),
             CompareTarget::Mod(with) => number(|r| r.revision.main, *with),
             CompareTarget::Lease(with) => number(|r| r.lease.0, *with),
-            CompareTarget::Value(with) => match head {
+            CompareTarget::Value(with) => match latest {
                 None => return Ok(false),
-                Some(head) => self.value_of(head)?.as_ref().cmp(with.as_ref()),
+                Some(latest) => self.value_of(latest)?.as_ref().cmp(with.as_ref()),
             },
             CompareTarget::Unknown => Ordering::Equal,
         };
@@ -114,8 +114,9 @@ impl Reads {
         })
     }
 
-    /// Everything on the taken path that could fail, before anything of it runs. Revisions are
-    /// judged by the logical compact revision, which comes from the log.
+    /// Checks everything that could fail in the selected branches, before any operation runs.
+    /// Revisions are checked against the logical compact revision, which is the same on all
+    /// replicas.
     fn preflight(
         &self,
         txn: &TxnRequest,
@@ -141,7 +142,7 @@ impl Reads {
         match request.revision {
             0 => Ok(()),
             r if r > self.revision => Err(ApiError::FutureRevision),
-            // Before the first compaction that is -1, and a revision of -1 is let through.
+            // The compact revision is -1 before the first compaction, so -1 is accepted until then.
             r if r < self.compact_revision => Err(ApiError::Compacted),
             _ => Ok(()),
         }
@@ -160,36 +161,36 @@ impl Reads {
     }
 }
 
-/// A range of a txn, with the state that it saw.
+/// A range read that apply has deferred, with the state that it must see.
 #[derive(Clone, Debug)]
 pub struct LateRange {
-    reads: Reads,
+    reads: TreeReader,
     request: RangeRequest,
 }
 
 impl LateRange {
-    pub(super) fn new(reads: Reads, request: RangeRequest) -> LateRange {
+    pub(super) fn new(reads: TreeReader, request: RangeRequest) -> LateRange {
         LateRange { reads, request }
     }
 
-    /// Begins to read it.
+    /// Starts the read.
     pub fn read(self) -> Result<RangeRead, ApiError> {
-        // Checked by the pre-flight: it does not fail here.
+        // This cannot fail, because `preflight` has checked the revision.
         let at = self.reads.resolve(self.request.revision)?;
         Ok(RangeRead::new(Source::State(self.reads), self.request, at))
     }
 }
 
-/// Completes a command's reply, however long that takes.
+/// Runs all deferred range reads to completion, and fills their results into `reply`.
 #[cfg(any(test, feature = "inside"))]
 pub fn complete(reply: &mut Reply, late: Vec<LateRange>) -> Result<(), ReadError> {
-    let read = |range: LateRange| Ok(range.read()?.whole()?);
+    let read = |range: LateRange| Ok(range.read()?.read_all()?);
     let late: Result<Vec<_>, ReadError> = late.into_iter().map(read).collect();
     reply.fill(&mut late?.into_iter());
     Ok(())
 }
 
-/// The same range of the same revision: what is read is the same.
+/// Two deferred reads are equal if they have the same request and revision.
 impl PartialEq for LateRange {
     fn eq(&self, other: &LateRange) -> bool {
         (self.reads.revision, &self.request) == (other.reads.revision, &other.request)
@@ -197,23 +198,24 @@ impl PartialEq for LateRange {
 }
 impl Eq for LateRange {}
 
-/// A txn of ranges only, answered from one view: first its compares, a turn at a time.
+/// A read-only txn that is served from one view. Its compares are evaluated incrementally.
 #[derive(Debug)]
 pub struct TxnRead {
     view: KeyspaceView,
     txn: TxnRequest,
-    judge: Judge,
+    evaluator: CompareEvaluator,
 }
 
 impl TxnRead {
     pub(super) fn new(view: KeyspaceView, txn: TxnRequest) -> TxnRead {
-        TxnRead { view, txn, judge: Judge::default() }
+        TxnRead { view, txn, evaluator: CompareEvaluator::default() }
     }
 
-    /// Looks at up to `steps` keys; then the answer, but for its ranges, and these.
+    /// Evaluates the compares on up to `steps` more keys. Once they are decided, returns the reply
+    /// with a placeholder for each range, and the reads that fill the placeholders.
     pub fn turn(&mut self, steps: usize) -> Result<Option<(TxnReply, Vec<RangeRead>)>, ReadError> {
         let reads = self.view.reads();
-        let verdict = self.judge.turn(reads, &self.txn.compare, steps)?;
+        let verdict = self.evaluator.turn(reads, &self.txn.compare, steps)?;
         let Some(succeeded) = verdict else { return Ok(None) };
         let plan = Plan { succeeded, nested: Vec::new() };
         reads.preflight(&self.txn, &plan, &|_| Ok(()))?;
@@ -229,11 +231,11 @@ impl TxnRead {
         Ok(Some((TxnReply { succeeded, replies }, late)))
     }
 
-    /// Everything at once.
+    /// Runs the txn to completion, including its ranges.
     #[cfg(any(test, feature = "inside"))]
-    pub fn whole(mut self) -> Result<TxnReply, ReadError> {
-        let (mut reply, late) = self.turn(usize::MAX)?.expect("there is an end");
-        let late: Result<Vec<_>, _> = late.into_iter().map(RangeRead::whole).collect();
+    pub fn read_all(mut self) -> Result<TxnReply, ReadError> {
+        let (mut reply, late) = self.turn(usize::MAX)?.expect("an unlimited step budget runs to completion");
+        let late: Result<Vec<_>, _> = late.into_iter().map(RangeRead::read_all).collect();
         reply.fill(&mut late?.into_iter());
         Ok(reply)
     }
@@ -242,7 +244,8 @@ impl TxnRead {
 impl Write<'_> {
     pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<TxnReply, ReadError> {
         let plan = {
-            // Dropped before the first write, which would copy what they pin.
+            // Drop these views before the first write, which would otherwise have to copy their
+            // nodes.
             let reads = self.keyspace.reads(self.visible_revision());
             let leases = self.keyspace.leases.view();
             let plan = reads.plan(txn)?;

@@ -1,10 +1,10 @@
-//! What readers hold: one state of a keyspace, which no later apply changes.
+//! Immutable views of a keyspace for readers, and the roots pinned for paginated lists.
 
 use super::alarm::{Alarms, list};
 use super::apply::ReadError;
 use super::keyspace::Keyspace;
 use super::load::Loaded;
-use super::range::Reads;
+use super::range::TreeReader;
 use super::reading::{RangeRead, Source};
 use super::txn::TxnRead;
 use crate::auth::AuthState;
@@ -15,19 +15,20 @@ use crate::types::{ApiError, NodeId, StorageError};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Pinned roots at one time: about as many lists as page through a keyspace at once.
+/// Maximum number of pinned roots: about the number of concurrent paginated lists in a keyspace.
 const PINS_MAX: usize = 32;
-/// Changes after which a pinned root is let go. Each change makes at most a leaf and its path
-/// anew, so a pin holds back about 8 KiB for each: 4,096 bound it to an eighth of the default cache, and
-/// give a paged list seconds at a thousand writes per second.
+/// Number of changes after which a pinned root is released. Each change copies at most a leaf and
+/// its path, so a pin retains about 8 KiB per change. 4,096 changes limit that to an eighth of the
+/// default cache, and give a paginated list a few seconds at a thousand writes per second.
 const PIN_AGE_CHANGES_MAX: u64 = 4096;
-/// The same in checkpoints. A pin holds back what any keyspace frees, also while its own does not change.
-/// Under light load there are two checkpoints a second.
+/// Number of checkpoints after which a pinned root is released. A pin retains the pages that any
+/// keyspace frees, even while its own keyspace is idle. Under light load there are two checkpoints
+/// per second.
 const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
 
-/// By-key roots that a truncated range has pinned, for the pages to come: a read at exactly that
-/// revision then counts and reads as cheaply as one at the newest. Without a pin the same read
-/// gives the same answer from the versions' ancestors.
+/// Roots of the by-key tree, pinned by ranges that hit their limit. The following pages of the list
+/// are read at the same revision, and the pin makes them as cheap as reads at the latest revision.
+/// Without a pin, they get the same result by following ancestor pointers.
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<VecDeque<Pin>>);
 
@@ -35,14 +36,14 @@ pub(super) struct Pins(Mutex<VecDeque<Pin>>);
 struct Pin {
     revision: i64,
     by_key: View,
-    /// `Keyspace::changes` when it was made.
+    /// The value of `Keyspace::changes` in the pinned view.
     changes: u64,
     checkpoints: u8,
 }
 
 impl Pins {
     fn lock(&self) -> MutexGuard<'_, VecDeque<Pin>> {
-        // A pin is complete or absent: a panic elsewhere cannot have left half of one.
+        // Ignore poisoning: a panic cannot leave a partly added pin.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
     fn get(&self, revision: i64) -> Option<View> {
@@ -58,14 +59,14 @@ impl Pins {
         }
         pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
     }
-    /// Lets old pins go. Called by the writer, which never waits for a reader: a lock that is
-    /// taken is tried again with the next view.
+    /// Releases pins that are too many changes old. The writer calls this and must not wait for
+    /// readers, so if the lock is held, expiry is left to the next view.
     pub fn expire(&self, changes: u64) {
         if let Ok(mut pins) = self.0.try_lock() {
             pins.retain(|pin| changes.saturating_sub(pin.changes) <= PIN_AGE_CHANGES_MAX);
         }
     }
-    /// A checkpoint has ended.
+    /// Counts one completed checkpoint against each pin, and releases those that are too old.
     pub fn age(&self) {
         self.lock().retain_mut(|pin| {
             pin.checkpoints += 1;
@@ -78,13 +79,14 @@ impl Pins {
     }
 }
 
-/// One state of a keyspace. Cloning is cheap; holding one pins what it sees, so let go of it.
+/// An immutable view of a keyspace. Cloning is cheap. A view keeps its pages from being reused, so
+/// do not hold it longer than necessary.
 #[derive(Clone, Debug)]
 pub struct KeyspaceView(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    reads: Reads,
+    reads: TreeReader,
     leases: View,
     lease_keys: View,
     alarms: Arc<Alarms>,
@@ -114,12 +116,13 @@ impl KeyspaceView {
         }))
     }
 
-    /// What is left of it for those who look on when the keyspace is gone: nothing that takes space.
+    /// Returns a copy of this view with empty trees, which holds no pages. It replaces the view of
+    /// a keyspace that is gone, for tasks that still refer to it.
     pub fn emptied(&self) -> KeyspaceView {
         let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
         KeyspaceView(Arc::new(Inner {
             loaded: self.0.loaded,
-            reads: Reads {
+            reads: TreeReader {
                 by_key: reads.by_key.emptied(),
                 by_rev: reads.by_rev.emptied(),
                 ..reads.clone()
@@ -136,12 +139,13 @@ impl KeyspaceView {
         }))
     }
 
-    /// Whether anybody may see it: not with a part of a backup, nor without the one that it was made for.
+    /// Whether the view may be served to clients. It may not while a backup is partly restored, or
+    /// if the keyspace was created for a restore that has not started.
     pub fn is_whole(&self, was_made_to_load: bool) -> bool {
         self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !was_made_to_load
     }
 
-    /// How many keys the command adds at most.
+    /// Returns an upper bound on the number of keys that `command` creates.
     pub fn new_keys(&self, command: &Command) -> Result<u64, StorageError> {
         match command {
             Command::Put(put) => self.is_new(put).map(u64::from),
@@ -164,7 +168,7 @@ impl KeyspaceView {
         Ok(!self.reads().by_key.get(&put.key)?.is_some_and(|item| item.live))
     }
 
-    pub(super) fn reads(&self) -> &Reads {
+    pub(super) fn reads(&self) -> &TreeReader {
         &self.0.reads
     }
     pub(super) fn lease_tree(&self) -> &View {
@@ -174,49 +178,49 @@ impl KeyspaceView {
         &self.0.lease_keys
     }
 
-    /// The newest revision in this view.
+    /// Returns the latest revision in this view.
     pub fn revision(&self) -> i64 {
         self.0.reads.revision
     }
-    /// Reads below it are refused; −1 before the first compaction.
+    /// Returns the revision below which reads are rejected, or −1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
         self.0.reads.compact_revision
     }
-    /// What the keyspace takes of the store, written or not.
+    /// Returns the keyspace's size in the store in bytes, including data not yet checkpointed.
     pub fn bytes(&self) -> u64 {
         self.0.bytes
     }
-    /// Of that, users, roles and alarms.
+    /// Returns the size in bytes of the META tree, which holds users, roles and alarms.
     pub fn meta_bytes(&self) -> u64 {
         self.0.meta_bytes
     }
-    /// Whether versions are still there that the compaction is to remove.
+    /// Whether the last compaction still has versions to remove.
     pub fn compaction_pending(&self) -> bool {
         self.0.compaction_pending
     }
-    /// Live keys of the whole keyspace.
+    /// Returns the number of live keys in the keyspace.
     pub fn live_keys(&self) -> u64 {
         self.0.reads.by_key.live()
     }
 
-    /// Begins to read a range, statically checked before (`check_range`).
+    /// Starts reading a range. The request must have passed `check_range`.
     pub fn read(self, request: RangeRequest) -> Result<RangeRead, ApiError> {
         let reads = &self.0.reads;
         let at = reads.resolve(request.revision)?;
         let pinned = if at < reads.revision { self.0.pins.get(at) } else { None };
         let source = match pinned {
-            Some(by_key) => Source::Pinned(Reads { by_key, revision: at, ..reads.clone() }),
+            Some(by_key) => Source::Pinned(TreeReader { by_key, revision: at, ..reads.clone() }),
             None => Source::View(self),
         };
         Ok(RangeRead::new(source, request, at))
     }
 
-    /// A whole range at once.
+    /// Reads a whole range in a single call.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
-        Ok(self.clone().read(request.clone())?.whole()?)
+        Ok(self.clone().read(request.clone())?.read_all()?)
     }
 
-    /// Keeps the root for the pages of a list to come.
+    /// Pins this view's by-key root for the following pages of a paginated list.
     pub(super) fn pin(&self) {
         if self.0.loaded == Loaded::Part {
             return;
@@ -224,17 +228,18 @@ impl KeyspaceView {
         self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);
     }
 
-    /// Begins a txn for which `is_read_only` holds and which `check_txn` let through.
+    /// Starts a read-only txn. It must satisfy `is_read_only` and have passed `check_txn`.
     pub fn read_txn(self, txn: TxnRequest) -> TxnRead {
         TxnRead::new(self, txn)
     }
 
-    /// The users and roles of the same moment: a read that they let through sees nothing younger.
+    /// Returns the users and roles as of this view, so that a permission check and the read that it
+    /// allows see the same state.
     pub fn auth(&self) -> &Arc<AuthState> {
         &self.0.auth
     }
 
-    /// Raised alarms of one kind, or all, ordered by member.
+    /// Returns the raised alarms of `kind`, or all of them, ordered by member.
     pub fn alarms(&self, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
         list(&self.0.alarms, kind)
     }

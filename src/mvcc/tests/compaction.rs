@@ -1,4 +1,4 @@
-//! Compaction, the feed at its edge, and HashKV (etcd's semantics 3.6, 3.13).
+//! Tests of compaction, the feed at the compact revision, and HashKV.
 
 use super::*;
 
@@ -53,7 +53,7 @@ fn a_tombstone_at_the_compact_revision_stays_for_watchers() {
     for _ in 0..2 {
         let feed = kit.keyspace.view().feed(4, 4, 100, 1000, true, &mut |_| true).unwrap();
         assert_eq!(feed.revisions.len(), 1);
-        // Its previous value is compacted.
+        // The event's previous value is compacted.
         assert_eq!(feed.revisions[0].events[0].prev_kv, None);
         kit.compact_fully();
     }
@@ -87,7 +87,7 @@ fn removal_goes_on_after_a_restart_and_under_a_newer_compaction() {
     kit.compact(23).unwrap();
     kit.compact_fully();
     assert_eq!(records(&mut kit), 1);
-    assert_eq!(kit.keyspace.head(&"a".into()).unwrap().map(|head| head.revision), None);
+    assert_eq!(kit.keyspace.latest_version(&"a".into()).unwrap().map(|latest| latest.revision), None);
     assert!(!kit.keyspace.compact_step(1).unwrap());
 }
 
@@ -98,7 +98,7 @@ fn a_key_put_again_over_a_compacted_tombstone() {
     kit.delete("a");
     kit.put("b", "1");
     kit.compact(4).unwrap();
-    // The removal has not run: the tombstone is there, and must not matter.
+    // The tombstone has not been physically removed yet, which must make no difference.
     kit.put("a", "2");
     assert_eq!(kit.get("a"), Some(kv("a", "2", 5, 5, 1)));
     assert_eq!(kit.get_at("a", 4), None);
@@ -131,7 +131,7 @@ fn hash_kv_is_etcds() {
     assert_eq!(kit.keyspace.view().hash_kv(3).unwrap().compact_revision, 3);
 }
 
-/// The numbers are those of etcd 3.5.30 after `etcdutl snapshot restore --bump-revision 1000
+/// The expected hashes come from etcd 3.5.30 after `etcdutl snapshot restore --bump-revision 1000
 /// --mark-compacted`, before and after one more put.
 #[test]
 fn hash_kv_is_etcds_where_a_restore_has_skipped_revisions() {
@@ -143,11 +143,11 @@ fn hash_kv_is_etcds_where_a_restore_has_skipped_revisions() {
     kit.keyspace.skip_revisions(1000).unwrap();
     kit.compact_fully();
     assert_eq!(kit.keyspace.view().hash_kv(0).unwrap().hash, 2_851_460_268);
-    assert_eq!(kit.keys_at(0), ["k0", "k1", "k3"], "a version of no key is no client's");
+    assert_eq!(kit.keys_at(0), ["k0", "k1", "k3"], "the marker version is invisible to clients");
     assert_eq!(kit.keyspace.view().live_keys(), 3);
     kit.put("x", "y");
     assert_eq!(kit.keyspace.view().hash_kv(0).unwrap().hash, 2_392_559_016);
-    // A later compaction leaves it, and the next such restore replaces it.
+    // A later compaction keeps the marker version, and the next skip replaces it.
     kit.compact(1012).unwrap();
     kit.compact_fully();
     assert_eq!(records(&mut kit), 5);

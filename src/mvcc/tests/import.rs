@@ -1,12 +1,13 @@
-//! A keyspace that was put together from its history is the one that it came from.
+//! Tests that a keyspace rebuilt from its history equals the original.
 
 use super::*;
 use crate::mvcc::record::Record;
 use crate::types::load::{End, Piece, Version};
 use crate::types::prng::Prng;
 
-/// Some hundred changes, leases and compactions; the last one is removed up to somewhere.
-fn lived(draws: &mut Prng) -> Kit {
+/// Builds a keyspace from 300 random writes and compactions, with leases. The last compaction may
+/// be only partly complete.
+fn random_history(draws: &mut Prng) -> Kit {
     let mut kit = Kit::new();
     for id in 1..4 {
         kit.apply(&Command::LeaseGrant { id: LeaseId(id), ttl_seconds: 60 });
@@ -57,21 +58,21 @@ fn versions(of: &Keyspace) -> Vec<Version> {
     std::iter::from_fn(|| cursor.next().unwrap()).map(version).collect()
 }
 
-fn pieces(of: &Keyspace) -> Vec<Piece> {
-    let piece = |(versions, number): (&[Version], _)| Piece {
+fn chunks(of: &Keyspace) -> Vec<Piece> {
+    let chunk = |(versions, number): (&[Version], _)| Piece {
         number,
         versions: versions.to_vec(),
         ..Piece::default()
     };
-    let mut pieces: Vec<Piece> = versions(of).chunks(7).zip(0..).map(piece).collect();
-    let last = pieces.last_mut().unwrap();
+    let mut chunks: Vec<Piece> = versions(of).chunks(7).zip(0..).map(chunk).collect();
+    let last = chunks.last_mut().unwrap();
     last.leases = (1..4).map(|id| (LeaseId(id), 60)).collect();
     last.end = Some(End { compact_revision: of.compact_revision(), ..End::default() });
-    pieces
+    chunks
 }
 
-fn load(piece: &Piece) -> Command {
-    Command::Load(Box::new(piece.clone()))
+fn load(chunk: &Piece) -> Command {
+    Command::Load(Box::new(chunk.clone()))
 }
 
 fn imported(kit: &Kit, run_bytes: usize) -> Keyspace {
@@ -110,11 +111,11 @@ fn assert_same(from: &Keyspace, to: &Keyspace) {
 fn an_imported_keyspace_is_the_same_and_lives_on() {
     for seed in 0..40 {
         let mut draws = Prng::stream(seed, "import");
-        let mut kit = lived(&mut draws);
+        let mut kit = random_history(&mut draws);
         for run_bytes in [usize::MAX, 4_000] {
             assert_same(&kit.keyspace, &imported(&kit, run_bytes));
         }
-        // What a compaction has yet to remove goes here as well.
+        // The imported keyspace must also finish the removal that was pending in the original.
         let mut other = imported(&kit, 4_000);
         let revision = kit.keyspace.revision();
         let at = |index| ApplyContext { index: LogIndex(index), term: Term(1) };
@@ -140,19 +141,19 @@ fn an_imported_keyspace_is_the_same_and_lives_on() {
 fn a_loaded_keyspace_is_the_same_whatever_comes_twice_or_early() {
     for seed in 0..40 {
         let mut draws = Prng::stream(seed, "load");
-        let (mut from, mut to) = (lived(&mut draws), Kit::new());
-        let pieces = pieces(&from.keyspace);
+        let (mut from, mut to) = (random_history(&mut draws), Kit::new());
+        let chunks = chunks(&from.keyspace);
         assert!(to.keyspace.view().is_whole(false) && !to.keyspace.view().is_whole(true));
-        for (at, piece) in pieces.iter().enumerate() {
-            if let Some(early) = pieces.get(at + 1) {
+        for (at, chunk) in chunks.iter().enumerate() {
+            if let Some(early) = chunks.get(at + 1) {
                 assert_eq!(to.refused(load(early)), ApiError::BadPiece);
             }
-            to.ok(load(piece));
+            to.ok(load(chunk));
             if draws.chance(1, 3) {
                 to.reopen();
             }
-            to.ok(load(&pieces[draws.below(at as u64 + 1) as usize]));
-            assert_eq!(to.keyspace.view().is_whole(false), piece.end.is_some());
+            to.ok(load(&chunks[draws.below(at as u64 + 1) as usize]));
+            assert_eq!(to.keyspace.view().is_whole(false), chunk.end.is_some());
         }
         assert_same(&from.keyspace, &to.keyspace);
         for kit in [&mut from, &mut to] {
@@ -160,20 +161,20 @@ fn a_loaded_keyspace_is_the_same_whatever_comes_twice_or_early() {
             kit.put("key-01", "since");
             kit.compact_fully();
         }
-        pieces.iter().for_each(|late| drop(to.ok(load(late))));
+        chunks.iter().for_each(|late| drop(to.ok(load(late))));
         assert_same(&from.keyspace, &to.keyspace);
         assert_eq!(from.keyspace.versions(), to.keyspace.versions(), "nothing is left behind");
-        assert_eq!(from.refused(load(&pieces[0])), ApiError::BadPiece, "it is in use");
+        assert_eq!(from.refused(load(&chunks[0])), ApiError::BadPiece, "it is in use");
     }
 }
 
 #[test]
 fn a_forged_backup_is_refused_or_makes_a_keyspace_that_works() {
     let mut draws = Prng::stream(1, "forged");
-    let (genuine, mut taken) = (pieces(&lived(&mut draws).keyspace), 0);
+    let (genuine, mut taken) = (chunks(&random_history(&mut draws).keyspace), 0);
     for _ in 0..400 {
-        let (mut pieces, mut kit) = (genuine.clone(), Kit::new());
-        let Piece { versions, end, .. } = &mut pieces[draws.below(genuine.len() as u64) as usize];
+        let (mut chunks, mut kit) = (genuine.clone(), Kit::new());
+        let Piece { versions, end, .. } = &mut chunks[draws.below(genuine.len() as u64) as usize];
         let number = [i64::MIN, -1, 0, 1, 2, 1 << 60, i64::MAX][draws.below(7) as usize];
         let it = versions.last_mut().unwrap();
         match (draws.below(9), end) {
@@ -187,7 +188,7 @@ fn a_forged_backup_is_refused_or_makes_a_keyspace_that_works() {
             (7, Some(end)) => end.skip_revisions = number,
             _ => it.value = None,
         }
-        if pieces.iter().all(|piece| kit.apply(&load(piece)).reply.is_ok()) {
+        if chunks.iter().all(|chunk| kit.apply(&load(chunk)).reply.is_ok()) {
             taken += 1;
             let (view, oldest) = (kit.keyspace.view(), kit.keyspace.compact_revision().max(1));
             kit.keys_at(oldest);

@@ -1,4 +1,4 @@
-//! Leases (etcd's semantics 3.8).
+//! Tests of leases.
 
 use super::*;
 
@@ -92,7 +92,7 @@ fn a_deposed_leaders_expiry_is_refused() {
 }
 
 #[test]
-fn a_leader_ends_and_counts_only_what_it_has_heard_of() {
+fn a_leader_expires_and_checkpoints_only_grants_it_has_applied() {
     let mut kit = Kit::new();
     kit.grant(1).unwrap();
     kit.ok(revoke(&[1], None));
@@ -108,9 +108,9 @@ fn a_leader_ends_and_counts_only_what_it_has_heard_of() {
     assert!(kit.apply(&end(granted.0 - 1)).lease_changes.is_empty(), "the first of the two");
     assert!(kit.apply(&left(granted.0 - 1)).lease_changes.is_empty());
     assert_eq!(kit.apply(&left(granted.0)).lease_changes.len(), 1);
-    // The keyspace begins another log: the lease is older than all of it.
+    // After a move to a new Raft log, the lease counts as granted before all of its entries.
     kit.keyspace.rebase(LogIndex(1), Term(1)).unwrap();
-    // Where the new log has come as far as the old one was, too.
+    // That holds even when the new log passes the lease's grant index in the old log.
     let at = ApplyContext { index: granted.next(), term: Term(1) };
     let applied = kit.keyspace.apply_for(None, &end(granted.0 - 1), &at).unwrap();
     assert_eq!(applied.lease_changes, [LeaseChange::Revoked { id: LeaseId(1) }]);
@@ -136,5 +136,5 @@ fn checkpoints_set_and_clear_the_remainder() {
         leader: Some(leader(4, u64::MAX)),
     };
     assert_eq!(kit.apply_in_term(&late, 5).reply, Err(ApiError::NotLeader));
-    assert_eq!(remaining(&kit), 0, "a deposed leader's count is too little");
+    assert_eq!(remaining(&kit), 0, "a deposed leader's checkpoint is ignored");
 }

@@ -1,4 +1,4 @@
-//! The keyspace against etcd's numbered semantics and against a naive model.
+//! Tests of the keyspace against etcd's semantics and a naive model, with their shared helpers.
 
 mod compaction;
 mod import;
@@ -35,7 +35,7 @@ pub(super) struct Kit {
 }
 
 const PATH: &str = "/db";
-/// Small enough that random histories read pages back.
+/// A cache small enough that the random tests must read pages back from the disk.
 const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 64 << 10 };
 
 impl Kit {
@@ -46,7 +46,7 @@ impl Kit {
         let store = Store::create(Arc::clone(&disk), Path::new(PATH), identity, OPTIONS).unwrap();
         Kit { keyspace: Kit::open(&store), disk, store, index: 0 }
     }
-    /// As if it were large: overwritten keys wait.
+    /// Opens the keyspace with the overwrite buffer enabled, as in a large keyspace.
     fn open(store: &Store) -> Keyspace {
         let mut keyspace = Keyspace::open(GroupId::ROOT, store).unwrap();
         keyspace.set_buffer_bytes(0);
@@ -111,7 +111,7 @@ impl Kit {
         reply.kvs.pop()
     }
     pub fn range(&self, request: RangeRequest) -> RangeReply {
-        in_turns(&self.keyspace.view(), &request).unwrap()
+        range_in_slices(&self.keyspace.view(), &request).unwrap()
     }
     pub fn range_error(&self, request: RangeRequest) -> ApiError {
         match self.keyspace.view().range(&request).unwrap_err() {
@@ -129,7 +129,7 @@ impl Kit {
         let done = self.store.begin_checkpoint(trees, metas).run().unwrap();
         self.keyspace.adopt(&done);
     }
-    /// Writes a checkpoint and goes on from it alone.
+    /// Writes a checkpoint and reopens the store and the keyspace from it.
     pub fn reopen(&mut self) {
         self.checkpoint();
         self.store = Store::open(Arc::clone(&self.disk), Path::new(PATH), OPTIONS).unwrap();
@@ -139,8 +139,9 @@ impl Kit {
     }
 }
 
-/// A range read at once, and in turns, begun anew in the middle and at the end: always the same.
-pub(super) fn in_turns(
+/// Reads a range in one call, then in slices of several sizes, with rewinds and suspensions.
+/// Asserts that all results are equal, and returns the result.
+pub(super) fn range_in_slices(
     view: &KeyspaceView,
     request: &RangeRequest,
 ) -> Result<RangeReply, ReadError> {
@@ -186,7 +187,7 @@ pub(super) fn with_suspensions(
         if let Some(Totals { more, count }) = totals {
             return Ok(RangeReply { kvs, more, count });
         }
-        // A resumed read passes deleted keys again.
+        // A resumed read revisits deleted keys, so raise the budget until it makes progress.
         steps = if kvs.len() > before { 1 } else { steps * 2 };
     }
 }
@@ -207,7 +208,7 @@ pub(super) fn put_leased(key: &str, value: &str, lease: i64) -> Command {
 pub(super) fn range(key: &str, end: &str) -> KeyRange {
     KeyRange::new(key.as_bytes().to_vec(), end.as_bytes().to_vec())
 }
-/// A range over everything.
+/// Returns a request for all keys.
 pub(super) fn all() -> RangeRequest {
     RangeRequest { range: range("\0", "\0"), ..RangeRequest::default() }
 }

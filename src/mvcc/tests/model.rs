@@ -1,4 +1,4 @@
-//! The naive keyspace: a list of all changes ever, folded anew for every question.
+//! A naive model of a keyspace: a list of all changes, which is replayed for every query.
 
 use super::*;
 use crate::types::Revision;
@@ -52,7 +52,7 @@ impl Model {
         self.contents(i64::MAX)
     }
 
-    /// Whether a change is what its key was at the end of `main`.
+    /// Whether `change` was its key's latest version at the end of revision `main`.
     fn newest(&self, change: &Change, main: i64) -> bool {
         self.changes
             .iter()
@@ -138,7 +138,7 @@ impl Model {
         crc32c::crc32c(&bytes)
     }
 
-    /// A range where `newest` is the newest revision.
+    /// Reads a range, treating `newest` as the latest revision.
     pub fn range(&self, request: &RangeRequest, newest: i64) -> Result<RangeReply, ApiError> {
         let at = if request.revision <= 0 { newest } else { request.revision };
         if at > newest {
@@ -224,7 +224,7 @@ impl Model {
         let main = self.revision + 1;
         Ok(match command {
             Command::Put(request) => {
-                // Outside a txn etcd looks for the lease first, inside for the key.
+                // Outside a txn etcd checks the lease first; inside a txn it checks the key first.
                 if !request.lease.is_none() && !self.leases.contains_key(&request.lease) {
                     return Err(ApiError::LeaseNotFound);
                 }

@@ -1,5 +1,5 @@
-//! Random histories against the model, against a restart, and against a twin whose background
-//! work is timed differently.
+//! Property tests. Random histories with restarts are compared with the model, and with a second
+//! keyspace whose background work is timed differently.
 
 use super::model::Model;
 use super::*;
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 #[derive(Clone, Debug)]
 enum Step {
     Command(Command),
-    /// Compact at this many revisions before the newest.
+    /// Compact at this many revisions before the latest.
     CompactBack(i64),
     RemoveOld(usize),
     Checkpoint,
@@ -35,7 +35,7 @@ fn key_range() -> impl Strategy<Value = KeyRange> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    // Values on both sides of what is stored by key.
+    // The lengths lie on both sides of `INLINE_VALUE_MAX`.
     (any::<u8>(), prop::sample::select(vec![0_usize, 1, 3, 700]))
         .prop_map(|(byte, len)| Bytes::from(vec![byte; len]))
 }
@@ -141,7 +141,7 @@ fn txn_strategy() -> impl Strategy<Value = TxnRequest> {
 }
 
 /// A leader that has applied everything.
-fn all_knowing(term: u64) -> LeaseLeader {
+fn up_to_date_leader(term: u64) -> LeaseLeader {
     LeaseLeader { term: Term(term), applied: LogIndex(u64::MAX) }
 }
 
@@ -166,12 +166,12 @@ fn command() -> impl Strategy<Value = Command> {
         8 => id().prop_map(|id| Command::LeaseGrant { id, ttl_seconds: 60 + id.0 }),
         3 => (vec(id(), 1..3), prop::option::of(1..3_u64)).prop_map(|(ids, term)| {
             let ids = if term.is_none() { vec![ids[0]] } else { ids };
-            Command::LeaseRevoke { ids, leader: term.map(all_knowing) }
+            Command::LeaseRevoke { ids, leader: term.map(up_to_date_leader) }
         }),
         1 => (vec((id(), 0..50_i64), 0..3), prop::option::of(1..3_u64)).prop_map(
             |(remaining, term)| Command::LeaseCheckpoint {
                 remaining,
-                leader: term.map(all_knowing)
+                leader: term.map(up_to_date_leader)
             }
         ),
         1 => alarm.prop_map(Command::Alarm),
@@ -226,7 +226,7 @@ fn check_reads(kit: &Kit, model: &Model, requests: &[RangeRequest]) {
     assert_eq!(view.live_keys(), model.contents(i64::MAX).len() as u64);
     for request in requests {
         let expected = model.range(request, model.revision);
-        let found = match in_turns(&view, request) {
+        let found = match range_in_slices(&view, request) {
             Ok(reply) => Ok(reply),
             Err(ReadError::Api(error)) => Err(error),
             Err(ReadError::Storage(error)) => panic!("{error}"),
@@ -288,7 +288,8 @@ proptest! {
 
     #[test]
     fn twins_agree(steps in steps()) {
-        // One is compacted and restarted as the steps say; the other at the very end, and has no buffer.
+        // `busy` removes compacted versions and restarts as the steps say. `lazy` removes them only
+        // at the end, and has no overwrite buffer.
         let mut busy = Kit::new();
         let mut lazy = Kit::new();
         lazy.keyspace.set_buffer_bytes(u64::MAX);
@@ -321,7 +322,7 @@ proptest! {
                 lazy.compact_fully();
             }
         }
-        // What is stored is the same in the end: compaction has left the same records.
+        // After full compaction, both keyspaces must store the same records.
         for kind in [BY_REV, BY_KEY, LEASES, LEASE_KEYS] {
             let all = |kit: &mut Kit| {
                 let trees = kit.keyspace.trees_to_send().unwrap();

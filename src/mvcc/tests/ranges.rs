@@ -1,9 +1,10 @@
-//! Ranges (etcd's semantics 3.3) and pinned roots.
+//! Tests of ranges and pinned roots.
 
 use super::*;
 use crate::types::command::{SortOrder, SortTarget};
 
-/// a=3 b=1 c=2, with b put twice: create 2 3 4, mod 2 5 4.
+/// Returns a keyspace with a=3, b=1, c=2. The create revisions are 2, 3, 4 and the mod revisions 2,
+/// 5, 4.
 fn three() -> Kit {
     let mut kit = Kit::new();
     kit.put("a", "3");
@@ -68,7 +69,7 @@ fn sorting() {
     assert_eq!(sorted(&kit, Descend, SortTarget::Version, 1), ["b"]);
     assert_eq!(sorted(&kit, Descend, SortTarget::Key, 2), ["c", "b"]);
     assert_eq!(sorted(&kit, Ascend, SortTarget::Key, 2), ["a", "b"]);
-    // Without an order the limit cuts first: c is never looked at.
+    // Without a sort order the limit is applied before sorting, so c is never considered.
     assert_eq!(sorted(&kit, SortOrder::None, SortTarget::Value, 1), ["b"]);
     assert_eq!(sorted(&kit, SortOrder::None, SortTarget::Mod, 1), ["a"]);
     assert_eq!(sorted(&kit, SortOrder::None, SortTarget::Value, 0), ["b", "c", "a"]);
@@ -139,8 +140,8 @@ fn a_long_history_is_searched_quickly() {
     for at in [2, 3, 777, 1024, 1998, 1999] {
         assert_eq!(kit.get_at("hot", at), Some(kv("hot", &at.to_string(), 2, at, at - 1)));
     }
-    // The way from the newest to the oldest is logarithmic.
-    let mut record = kit.keyspace.head(&"hot".into()).unwrap().unwrap();
+    // Reaching the oldest version from the latest takes a logarithmic number of hops.
+    let mut record = kit.keyspace.latest_version(&"hot".into()).unwrap().unwrap();
     let mut hops = 0;
     while record.revision.main > 2 {
         let next = record.ancestors().take_while(|a| a.main > 2).last();

@@ -1,4 +1,4 @@
-//! Txns (etcd's semantics 3.5).
+//! Tests of txns.
 
 use super::*;
 use crate::types::command::{Compare, CompareResult, CompareTarget};
@@ -10,7 +10,7 @@ fn compare(key: &str, end: &str, result: CompareResult, target: CompareTarget) -
 
 fn holds(kit: &mut Kit, compares: Vec<Compare>) -> bool {
     let txn = TxnRequest { compare: compares, success: vec![], failure: vec![] };
-    let read = kit.keyspace.view().read_txn(txn.clone()).whole().unwrap().succeeded;
+    let read = kit.keyspace.view().read_txn(txn.clone()).read_all().unwrap().succeeded;
     assert_eq!(kit.txn(txn).succeeded, read);
     read
 }
@@ -31,12 +31,12 @@ fn compares() {
         (true, "a", "", Equal, Value("3".into())),
         (true, "a", "", Greater, Value("2zz".into())),
         (false, "a", "", NotEqual, Value("3".into())),
-        // A missing key is zero in numbers, and no value at all.
+        // For a missing key, numeric fields are zero and every value compare fails.
         (true, "x", "", Equal, Version(0)),
         (true, "x", "", Equal, Create(0)),
         (false, "x", "", Equal, Value("".into())),
         (false, "x", "", NotEqual, Value("1".into())),
-        // Every key of a range; an empty one is a missing key.
+        // A compare must hold for every key of a range. An empty range acts as a missing key.
         (true, "a", "c", Greater, Mod(2)),
         (false, "a", "c", Equal, Version(2)),
         (true, "x", "z", Equal, Mod(0)),
@@ -72,7 +72,7 @@ fn one_revision_with_numbered_changes() {
         ReplyOp::Range { revision, reply } => (*revision, keys(reply)),
         other => panic!("{other:?}"),
     };
-    // Before the first write the header has the old revision, then the one being made.
+    // Headers carry the old revision before the txn's first write, and the new revision after it.
     assert_eq!(range_of(0), (2, vec!["a".to_string()]));
     assert!(matches!(reply.replies[1], ReplyOp::Put { revision: 3, .. }));
     assert_eq!(range_of(2), (3, vec!["a".to_string(), "b".to_string()]));
@@ -158,17 +158,17 @@ fn a_key_changed_twice_in_one_revision() {
 
 #[test]
 fn a_delete_of_everything_then_a_put() {
-    // etcd's static check takes the zero byte literally and lets this through.
+    // etcd's duplicate-key check takes the range end "\0" literally, and so accepts this txn.
     let mut kit = Kit::new();
     kit.put("b", "1");
     let txn = then(vec![op_delete("a", "\0"), op_put("b", "2")]);
     check_txn(&txn, 128).unwrap();
     let applied = kit.apply(&Command::Txn(txn));
     assert_eq!(kit.get("b"), Some(kv("b", "2", 3, 3, 1)));
-    // What creates a key has nothing before it, even if the same revision has deleted one.
+    // A create event has no `prev_kv`, even if the key was deleted earlier in the same revision.
     let before = Some(kv("b", "1", 2, 2, 1));
-    let told: Vec<_> = applied.events.iter().map(|e| e.prev_kv.clone()).collect();
-    assert_eq!(told, [before, None]);
+    let prev_kvs: Vec<_> = applied.events.iter().map(|e| e.prev_kv.clone()).collect();
+    assert_eq!(prev_kvs, [before, None]);
     let feed = kit.keyspace.view().feed(3, 3, 10, 1000, true, &mut |_| true).unwrap();
     assert_eq!(feed.revisions[0].events.to_vec(), applied.events);
 }
@@ -182,14 +182,14 @@ fn read_only_txns() {
     assert!(is_read_only(&txn));
     assert!(!is_read_only(&then(vec![op_delete("a", "")])));
     assert!(!is_read_only(&then(vec![RequestOp::Txn(TxnRequest::default())])));
-    let reply = kit.keyspace.view().read_txn(txn.clone()).whole().unwrap();
+    let reply = kit.keyspace.view().read_txn(txn.clone()).read_all().unwrap();
     assert_eq!(reply, kit.txn(txn));
     let late = then(vec![op_range("a", "", 9)]);
-    let error = kit.keyspace.view().read_txn(late).whole().unwrap_err();
+    let error = kit.keyspace.view().read_txn(late).read_all().unwrap_err();
     assert!(matches!(error, ReadError::Api(ApiError::FutureRevision)));
 }
 
-/// What a range of a txn saw stays what it is until somebody reads it.
+/// A deferred range returns the state that it saw in the txn, despite later writes and compaction.
 #[test]
 fn ranges_of_a_txn_are_read_later() {
     let mut kit = Kit::new();

@@ -1,4 +1,4 @@
-//! Revisions, puts, deletes, alarms (etcd's semantics 3.1, 3.2, 3.4, 3.10).
+//! Tests of revisions, puts, deletes and alarms.
 
 use super::*;
 use crate::types::command::{AlarmAction, AlarmKind, AlarmRequest};
@@ -173,7 +173,7 @@ fn the_state_hash_remembers() {
     assert_eq!(kit.keyspace.state_hash_at(LogIndex(290)), Some(hashes[289]));
     assert_eq!(kit.keyspace.state_hash_at(LogIndex(64)), Some(hashes[63]));
     assert_eq!(kit.keyspace.state_hash_at(LogIndex(65)), None);
-    // One different byte, one different refusal: another hash.
+    // A different value or a different reply changes the hash.
     let mut other = Kit::new();
     other.put("a", "x");
     assert_ne!(other.keyspace.state_hash(), hashes[0]);

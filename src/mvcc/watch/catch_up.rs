@@ -1,4 +1,4 @@
-//! Watchers that are behind: they read the feed, many of them together, until they have everything.
+//! Catches up unsynced watchers, in groups that share one read of the feed.
 
 use super::hub::{EventRefs, Hub, Picked, StreamId, WatchOut, refs_bytes, refs_for};
 use super::index::WatcherKey;
@@ -7,15 +7,15 @@ use crate::mvcc::view::KeyspaceView;
 use crate::types::{ApiError, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Revisions that one pass reads for catching-up watchers (etcd's number).
+/// Maximum number of revisions that one catch-up pass reads, as in etcd.
 const CATCH_UP_REVISIONS_MAX: usize = 1000;
-/// Watchers that read the same stretch together: whoever publishes waits for as long.
-const WATCHERS_AT_ONCE: usize = 256;
+/// Maximum number of watchers in one pass. It limits how long a pass blocks publishing.
+const CATCH_UP_WATCHERS_MAX: usize = 256;
 
 impl Hub {
-    /// Lets unsynced watchers read on, up to what has been published, and cancels those whose
-    /// next revision is compacted. Reads at most about `records_max` records of the feed, once
-    /// for all watchers that need them. Returns whether calling again now would get further.
+    /// Advances unsynced watchers towards the latest published revision, and cancels those whose
+    /// next revision is compacted. Reads at most about `records_max` records of the feed, shared by
+    /// all watchers in the pass. Returns whether another call would make progress immediately.
     pub fn catch_up(
         &mut self,
         view: &KeyspaceView,
@@ -23,12 +23,12 @@ impl Hub {
     ) -> Result<bool, StorageError> {
         self.cancel_compacted(view.compact_revision());
         let until = view.revision().min(self.revision);
-        // Watchers whose stream is full wait until it has been read.
+        // Skip watchers whose stream is full, until the client has drained it.
         let ready: BTreeSet<(i64, WatcherKey)> = self
             .lagging
             .range(..=(until, WatcherKey::MAX))
-            .filter(|(_, key)| self.has_room(*key))
-            .take(WATCHERS_AT_ONCE)
+            .filter(|(_, key)| self.has_capacity(*key))
+            .take(CATCH_UP_WATCHERS_MAX)
             .copied()
             .collect();
         let Some(&(from, _)) = ready.first() else { return Ok(false) };
@@ -54,7 +54,7 @@ impl Hub {
             }
             Err(ReadError::Api(error)) => unreachable!("a feed is not refused with {error:?}"),
         };
-        let mut shares = self.share(&ready, &feed.revisions);
+        let mut shares = self.distribute(&ready, &feed.revisions);
         for key in ready {
             let (batches, bytes, stopped) = shares.remove(&key).unwrap_or_default();
             if !batches.is_empty() {
@@ -63,20 +63,20 @@ impl Hub {
             self.advance(key, stopped.unwrap_or(feed.next));
         }
         self.check();
-        Ok(self.lagging.range(..=(until, WatcherKey::MAX)).any(|(_, key)| self.has_room(*key)))
+        Ok(self.lagging.range(..=(until, WatcherKey::MAX)).any(|(_, key)| self.has_capacity(*key)))
     }
 
-    /// What each ready watcher gets of a stretch of the feed: batches, their bytes, and the
-    /// revision at which its stream had no more room.
+    /// Distributes feed revisions to the `ready` watchers. Returns, for each watcher, its event
+    /// batches, their size in bytes, and the revision at which its stream filled up, if it did.
     #[allow(clippy::type_complexity)]
-    fn share(
+    fn distribute(
         &self,
         ready: &BTreeSet<WatcherKey>,
         revisions: &[crate::mvcc::FeedRevision],
     ) -> BTreeMap<WatcherKey, (Vec<EventRefs>, usize, Option<i64>)> {
         let mut shares: BTreeMap<WatcherKey, (Vec<EventRefs>, usize, Option<i64>)> =
             BTreeMap::new();
-        // What this stretch adds to each stream's buffer.
+        // Bytes that this pass adds to each stream's buffer.
         let mut added: BTreeMap<StreamId, usize> = BTreeMap::new();
         for stretch in revisions {
             let mut picked: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
@@ -101,8 +101,8 @@ impl Hub {
                 let bytes = refs_bytes(&refs, watcher.request.prev_kv);
                 let added = added.entry(watcher.stream).or_default();
                 let buffered = self.streams[&watcher.stream].bytes + *added;
-                // Where `has_room` says so one revision is always taken, however large: it could
-                // never be sent otherwise.
+                // A stream for which `has_capacity` holds always accepts one revision, however large.
+                // Otherwise a large revision could never be sent.
                 if buffered > 0
                     && buffered >= self.buffer_bytes_max / 2
                     && buffered + bytes > self.buffer_bytes_max
@@ -118,7 +118,7 @@ impl Hub {
         shares
     }
 
-    fn has_room(&self, key: WatcherKey) -> bool {
+    fn has_capacity(&self, key: WatcherKey) -> bool {
         let stream = &self.streams[&self.watchers[&key].stream];
         let is_half_empty = stream.bytes < self.buffer_bytes_max / 2
             && self.buffered_bytes < self.total_bytes_max / 2;
@@ -129,7 +129,7 @@ impl Hub {
         while let Some(&(next, key)) = self.lagging.first()
             && next < compact_revision
         {
-            let watcher = self.forget(key);
+            let watcher = self.remove_watcher(key);
             let stream = self.streams.get_mut(&watcher.stream).expect("a watcher has a stream");
             stream.watchers.remove(&watcher.request.watch_id);
             let out = WatchOut::Canceled {
@@ -141,7 +141,7 @@ impl Hub {
         }
     }
 
-    /// A synced watcher's stream is full: from `revision` on it reads the feed.
+    /// Marks a synced watcher as unsynced, so that it reads the feed from `revision` on.
     pub(super) fn fall_behind(&mut self, key: WatcherKey, revision: i64) {
         let watcher = self.watchers.get_mut(&key).expect("a picked watcher exists");
         self.synced.remove(&watcher.request.range, key);
@@ -151,7 +151,8 @@ impl Hub {
         self.lagging.insert((revision, key));
     }
 
-    /// An unsynced watcher has everything before `next`.
+    /// Records that an unsynced watcher has been sent all revisions before `next`, and marks it as
+    /// synced if it has caught up.
     fn advance(&mut self, key: WatcherKey, next: i64) {
         let watcher = self.watchers.get_mut(&key).expect("a caught-up watcher exists");
         let next = next.max(watcher.next);

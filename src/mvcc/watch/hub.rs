@@ -1,4 +1,4 @@
-//! The hub: streams, their watchers and what waits to be sent.
+//! The watch hub: streams, their watchers and their queues of outgoing messages.
 
 use super::index::{Index, WatcherKey};
 use crate::mvcc::feed::event_bytes;
@@ -13,17 +13,17 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// What a message costs in a stream's buffer besides its events.
+/// Bytes charged to a stream's buffer per message, in addition to its events.
 const MESSAGE_BYTES: usize = 96;
 
-/// Events join what their watcher has waiting, up to so much: a message costs more than an event. Far below
-/// what the smallest clients take.
-const JOINED_BYTES_MAX: usize = 64 << 10;
+/// New events are appended to their watcher's queued message up to this size, because a message
+/// costs more than an event. It is far below the message size limit of any client.
+const COALESCED_BYTES_MAX: usize = 64 << 10;
 
-/// Up to so many watchers are counted again after every step where tests run.
-const WATCHERS_COUNTED_MAX: usize = 1_000;
+/// Maximum number of watchers for which `Hub::check` runs in debug builds.
+const WATCHERS_CHECKED_MAX: usize = 1_000;
 
-/// One watch stream of one client.
+/// Identifies one watch stream of one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
@@ -46,34 +46,35 @@ impl Filters {
 /// etcd's WatchCreateRequest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CreateRequest {
-    /// An empty key means one zero byte.
+    /// The keys to watch. An empty start key is treated as "\0".
     pub range: KeyRange,
-    /// 0: from the next revision on. In the future: nothing older is ever sent.
+    /// The first revision to send, which may be in the future. 0 means the next revision.
     pub start_revision: i64,
     pub filters: Filters,
     pub prev_kv: bool,
     pub progress_notify: bool,
     pub fragment: bool,
-    /// 0: the hub chooses.
+    /// The watcher's ID within its stream. 0 lets the hub assign one.
     pub watch_id: i64,
 }
 
-/// Why a watcher was not created. Answered as created and canceled at once, with id −1.
+/// Why a watcher was not created. The client gets one response that is both created and canceled,
+/// with watch ID −1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchRefusal {
     EmptyRange,
     DuplicateId,
-    /// A negative start revision.
+    /// The start revision is negative.
     Compacted,
-    /// The stream has as many watchers as one may have, or the member.
+    /// The stream or the member has reached its limit of watchers or of watched key bytes.
     TooMany,
 }
 
-/// Which events of a revision a watcher gets.
+/// Selects the events of a revision that a watcher receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Picked {
     All,
-    /// By position, ascending.
+    /// The indexes of the selected events, ascending.
     Some(Box<[u32]>),
 }
 
@@ -83,7 +84,7 @@ impl Picked {
     }
 }
 
-/// A watcher's share of one revision: the events themselves are shared by all watchers.
+/// One watcher's selection of the events of one revision. All watchers share the events themselves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRefs {
     pub revision: i64,
@@ -106,10 +107,11 @@ impl EventRefs {
     }
 }
 
-/// One message for a stream, in sending order.
+/// An outgoing message on a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchOut {
-    /// `revision` goes into the header; the watcher's "now" is the revision after it.
+    /// A watcher was created. `revision` goes into the header, and a watcher without a start
+    /// revision begins right after it.
     Created {
         watch_id: i64,
         revision: i64,
@@ -118,13 +120,15 @@ pub enum WatchOut {
         reason: WatchRefusal,
         revision: i64,
     },
-    /// By the client, or because its next revision was compacted (then header revision 0).
+    /// A watcher was canceled by the client, or because its next revision was compacted. In the
+    /// latter case `revision` is 0.
     Canceled {
         watch_id: i64,
         compact_revision: Option<i64>,
         revision: i64,
     },
-    /// `prev_kv` tells whether previous values are to be sent; events may carry them anyway.
+    /// Events for a watcher. Previous values must be sent only if `prev_kv` is set, although the
+    /// events may carry them in any case.
     Events {
         watch_id: i64,
         revision: i64,
@@ -132,7 +136,7 @@ pub enum WatchOut {
         prev_kv: bool,
         fragment: bool,
     },
-    /// `watch_id` −1: requested, for the whole stream.
+    /// A progress notification. `watch_id` −1 answers a progress request for the whole stream.
     Progress {
         watch_id: i64,
         revision: i64,
@@ -140,7 +144,7 @@ pub enum WatchOut {
 }
 
 impl WatchOut {
-    /// How many events it carries.
+    /// Returns the number of events in the message.
     fn events(&self) -> usize {
         match self {
             WatchOut::Events { batches, .. } => batches.iter().map(EventRefs::len).sum(),
@@ -149,33 +153,36 @@ impl WatchOut {
     }
 }
 
-/// For metrics.
+/// Statistics of a hub, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HubCounts {
     pub streams: usize,
     pub watchers: usize,
     pub unsynced: usize,
     pub buffered_bytes: usize,
-    /// Events in the buffers.
+    /// Number of events queued in the streams' buffers.
     pub pending_events: usize,
-    /// Events that left the buffers, for all watchers together. It only grows.
+    /// Total number of events taken from the buffers, over all watchers. Never decreases.
     pub events_sent: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub(super) stream: StreamId,
-    /// With the id that it has got. Before the start there is no progress to tell.
+    /// The create request, with the assigned watch ID. No progress is reported before its start
+    /// revision.
     pub(super) request: CreateRequest,
-    /// Everything before it has been put into the stream's buffer, or is not wanted.
+    /// The first revision that the watcher may still need. Matching events before it have been
+    /// queued.
     pub(super) next: i64,
-    /// In the index of synced watchers; otherwise in that of unsynced ones and in `lagging`.
+    /// Whether the watcher is in `Hub::synced`. Otherwise it is in `Hub::unsynced` and
+    /// `Hub::lagging`.
     pub(super) synced: bool,
-    /// When it was last sent something, for progress notification.
+    /// When the watcher was last sent something. Used to schedule progress notifications.
     pub(super) sent_ms: u64,
-    /// Its place in `Hub::progress`, if it wants notification.
+    /// The watcher's deadline in `Hub::progress`, if it requested progress notifications.
     pub(super) due_ms: u64,
-    /// The number of the last message with its events (`Stream::taken`).
+    /// Sequence number of the watcher's last events message; see `Stream::taken`.
     pub(super) message: Option<u64>,
 }
 
@@ -184,26 +191,27 @@ pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, WatcherKey>,
     pub(super) next_id: i64,
     pub(super) queue: VecDeque<(WatchOut, usize)>,
-    /// Messages that have left the queue: the number of the one at its front.
+    /// Number of messages dequeued so far, which is the sequence number of the front of `queue`.
     pub(super) taken: u64,
-    /// Messages from this number on carry events and may get more. What else was said holds for all that
-    /// lies before it, so nothing is added there.
+    /// Sequence number of the first message to which events may be appended. Any other kind of
+    /// message, such as a progress notification, closes all earlier messages to keep the order
+    /// correct.
     pub(super) open_from: u64,
-    /// Of the last events taken. A stream's headers never fall, although the messages before one may have
-    /// got later events.
+    /// Header revision of the last events message dequeued. Appending events can raise an earlier
+    /// message's revision above a later one's, and this keeps a stream's headers from decreasing.
     pub(super) header: i64,
-    /// The sum over `queue`.
+    /// Total size of the messages in `queue`.
     pub(super) bytes: usize,
-    /// Already in `Hub::ready`.
+    /// Whether the stream has been added to `Hub::ready` for its queued messages.
     pub(super) announced: bool,
 }
 
 impl Stream {
-    /// Of the next message.
+    /// Returns the sequence number that the next queued message gets.
     fn next_number(&self) -> u64 {
         self.taken + self.queue.len() as u64
     }
-    /// A message that still waits and may get more events.
+    /// Returns message `number` and its size, if it is still queued and may receive more events.
     fn open_message(&mut self, number: Option<u64>) -> Option<&mut (WatchOut, usize)> {
         let number = number.filter(|number| *number >= self.open_from)?;
         let at = number.checked_sub(self.taken)?;
@@ -213,7 +221,7 @@ impl Stream {
 
 #[derive(Debug)]
 pub struct Hub {
-    /// The newest published revision.
+    /// The latest published revision.
     pub(super) revision: i64,
     pub(super) now_ms: u64,
     pub(super) progress_interval_ms: u64,
@@ -227,29 +235,30 @@ pub struct Hub {
     pub(super) unsynced: Index,
     /// Unsynced watchers by the revision they need next.
     pub(super) lagging: BTreeSet<(i64, WatcherKey)>,
-    /// Watchers with progress notification, by when to look at them again.
+    /// Watchers that requested progress notifications, ordered by their next deadline.
     pub(super) progress: BTreeSet<(u64, WatcherKey)>,
-    /// Streams with something to send that nobody has been told of.
+    /// Streams with queued messages that `take_ready` has not reported yet.
     pub(super) ready: Vec<StreamId>,
-    /// Watchers that want previous values.
+    /// Number of watchers that want previous values.
     pub(super) prev_kv_watchers: usize,
-    /// See `HubCounts`.
+    /// Total number of events taken from the buffers.
     pub(super) events_sent: u64,
-    /// The sum over all streams.
+    /// Total size of all streams' buffers.
     pub(super) buffered_bytes: usize,
-    /// What watchers with long keys take.
+    /// Total size of the watched ranges that are longer than `WATCH_KEY_BYTES_FREE`.
     pub(super) key_bytes: usize,
 }
 
-/// What the watched range takes, if that is worth counting.
+/// Returns the bytes that a watched range counts towards `WATCH_KEYS_BYTES_MAX`. Short ranges count
+/// 0.
 fn key_bytes(range: &KeyRange) -> usize {
     let bytes = range.key.len() + range.end.len();
     if bytes > WATCH_KEY_BYTES_FREE { bytes } else { 0 }
 }
 
 impl Hub {
-    /// A hub whose present is `revision`: the keyspace's when the hub is made. Publishing goes
-    /// on from there.
+    /// Creates a hub for a keyspace that is at `revision`. Publishing continues with the next
+    /// revision.
     pub fn new(revision: i64, progress_interval_ms: u64) -> Hub {
         Hub {
             revision,
@@ -272,10 +281,10 @@ impl Hub {
         }
     }
 
-    /// What holds after every step. Counting again takes as long as there are watchers: only tests
-    /// and the simulator do.
+    /// Asserts the invariants that hold after every operation. This takes time linear in the number
+    /// of watchers, so it runs only with debug assertions, as in tests and the simulator.
     pub(super) fn check(&self) {
-        if !cfg!(debug_assertions) || self.watchers.len() > WATCHERS_COUNTED_MAX {
+        if !cfg!(debug_assertions) || self.watchers.len() > WATCHERS_CHECKED_MAX {
             return;
         }
         let streams = || self.streams.values();
@@ -286,25 +295,25 @@ impl Hub {
         for (id, stream) in &self.streams {
             let queued: usize = stream.queue.iter().map(|(_, bytes)| bytes).sum();
             assert_eq!(queued, stream.bytes, "bytes in the buffer of {id:?}");
-            let told = stream.queue.is_empty() || stream.announced;
-            assert!(told, "{id:?} has something to send that nobody hears of");
+            let is_announced = stream.queue.is_empty() || stream.announced;
+            assert!(is_announced, "{id:?} has queued messages but is not marked as ready");
             for key in stream.watchers.values() {
                 let watcher = &self.watchers[key];
                 assert_eq!(watcher.stream, *id, "a watcher knows its stream");
                 let lags = self.lagging.contains(&(watcher.next, *key));
-                assert!(lags != watcher.synced, "a watcher reads the feed or is told, never both");
+                assert!(lags != watcher.synced, "a watcher is either synced or lagging");
                 assert!(
                     watcher.synced || watcher.next <= self.revision,
                     "lagging, with nothing to read"
                 );
                 let due = self.progress.contains(&(watcher.due_ms, *key));
                 let wanted = watcher.request.progress_notify;
-                assert_eq!(due, wanted, "who wants progress has a time for it");
+                assert_eq!(due, wanted, "exactly the watchers with progress_notify have a deadline");
             }
         }
     }
 
-    /// A smaller buffer per stream, for tests and simulations.
+    /// Sets the buffer limit per stream. Tests and simulations use it to make the buffer smaller.
     pub fn set_buffer_bytes_max(&mut self, bytes: usize) {
         self.buffer_bytes_max = bytes;
     }
@@ -314,7 +323,7 @@ impl Hub {
         self.total_bytes_max = bytes;
     }
 
-    /// The newest published revision.
+    /// Returns the latest published revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -324,7 +333,7 @@ impl Hub {
         self.prev_kv_watchers > 0
     }
 
-    /// Whether `catch_up` may have something to do.
+    /// Whether any watcher is unsynced, so that `catch_up` may have work to do.
     pub fn has_unsynced(&self) -> bool {
         !self.lagging.is_empty()
     }
@@ -348,19 +357,21 @@ impl Hub {
         self.watchers.len()
     }
 
-    /// The caller chooses the id and never uses it again.
+    /// Opens a stream. The caller chooses `id` and must never reuse it.
     pub fn open_stream(&mut self, id: StreamId) {
         let old = self.streams.insert(id, Stream::default());
         assert!(old.is_none(), "stream {id:?} opened twice");
     }
 
-    /// Whether the stream's owner should stop accepting requests until something was taken.
+    /// Whether the stream's buffer is full. Its owner should then stop accepting requests until it
+    /// has taken some messages.
     pub fn is_full(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|stream| stream.bytes >= self.buffer_bytes_max)
     }
 
-    /// Drops everything unsent and up to `watchers_max` watchers of a stream, and the stream with the
-    /// last of them. Whether any are left: who closes a large one does so in steps.
+    /// Drops a stream's unsent messages and up to `watchers_max` of its watchers, and removes the
+    /// stream once it has none. Returns whether watchers remain, so that a large stream can be
+    /// closed in several calls.
     pub fn close_stream(&mut self, id: StreamId, watchers_max: usize) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         self.buffered_bytes -= std::mem::take(&mut stream.bytes);
@@ -371,19 +382,19 @@ impl Hub {
         {
             gone.push(key);
         }
-        let is_over = stream.watchers.is_empty();
-        if is_over {
+        let is_closed = stream.watchers.is_empty();
+        if is_closed {
             self.streams.remove(&id);
         }
         for key in gone {
-            self.forget(key);
+            self.remove_watcher(key);
         }
         self.check();
-        !is_over
+        !is_closed
     }
 
-    /// Answers with `Created`, or with `Refused`. A start that is compacted is created and then
-    /// canceled by the next `catch_up`.
+    /// Creates a watcher and queues `Created`, or queues `Refused`. A watcher whose start revision
+    /// is compacted is created, and then canceled by the next `catch_up`.
     pub fn create(&mut self, stream_id: StreamId, mut request: CreateRequest) {
         let revision = self.revision;
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
@@ -446,19 +457,19 @@ impl Hub {
         self.check();
     }
 
-    /// Answers with `Canceled`; an unknown id is passed over, as etcd does.
+    /// Cancels a watcher and queues `Canceled`. An unknown ID is ignored, as in etcd.
     pub fn cancel(&mut self, stream_id: StreamId, watch_id: i64) {
         let revision = self.revision;
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let Some(key) = stream.watchers.remove(&watch_id) else { return };
-        self.forget(key);
+        self.remove_watcher(key);
         let out = WatchOut::Canceled { watch_id, compact_revision: None, revision };
         self.send(stream_id, out, 0);
         self.check();
     }
 
-    /// Answers with a progress message for the whole stream if all its watchers have everything
-    /// up to now and none waits for a later start; otherwise not at all.
+    /// Queues a progress notification for the whole stream, if all its watchers are synced and none
+    /// starts in the future. Otherwise the request is dropped.
     pub fn request_progress(&mut self, stream_id: StreamId) {
         let revision = self.revision;
         let Some(stream) = self.streams.get(&stream_id) else { return };
@@ -471,8 +482,8 @@ impl Hub {
         }
     }
 
-    /// Time has passed: notifies synced watchers that asked for it and were sent nothing for
-    /// the interval.
+    /// Advances the clock, and queues a progress notification for each synced watcher that
+    /// requested them and has been sent nothing for the progress interval.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         while let Some(&(due, key)) = self.progress.first()
@@ -488,7 +499,8 @@ impl Hub {
                 watcher.sent_ms = self.now_ms;
                 watcher.due_ms = next_due;
                 let (stream, watch_id) = (watcher.stream, watcher.request.watch_id);
-                // A stream that nobody reads would be filled with notifications otherwise.
+                // Require an empty queue, so that an unread stream does not fill with
+                // notifications.
                 if current && self.streams[&stream].queue.is_empty() {
                     let revision = self.revision;
                     self.send(stream, WatchOut::Progress { watch_id, revision }, 0);
@@ -499,9 +511,9 @@ impl Hub {
         self.check();
     }
 
-    /// Hands newly applied events to the synced watchers. `events` are those of one or more
-    /// whole revisions in order, as apply yields them. Where they have no previous values, watchers
-    /// that want these read them from the feed.
+    /// Delivers newly applied events to the synced watchers. `events` must be one or more whole
+    /// revisions in order, as apply returns them. If `has_prev_kv` is false, watchers that want
+    /// previous values become unsynced and read them from the feed.
     pub fn publish(&mut self, events: Vec<Event>, has_prev_kv: bool) {
         let mut rest = events;
         while let Some(first) = rest.first() {
@@ -514,7 +526,7 @@ impl Hub {
         self.check();
     }
 
-    /// Hands the events of one revision to the synced watchers.
+    /// Delivers the events of one revision to the synced watchers.
     fn publish_revision(&mut self, revision: i64, events: Arc<[Event]>, has_prev_kv: bool) {
         assert!(
             revision == self.revision + 1,
@@ -542,8 +554,8 @@ impl Hub {
         }
     }
 
-    /// The keyspace has jumped to `revision` without its events being published (a raft snapshot
-    /// was installed): everybody reads on from the feed, or learns that its place is compacted.
+    /// Advances to `revision` without publishing events, after a Raft snapshot was installed.
+    /// Watchers read the skipped revisions from the feed, or are canceled if those are compacted.
     pub fn jump(&mut self, revision: i64) {
         if revision <= self.revision {
             return;
@@ -563,7 +575,8 @@ impl Hub {
         self.check();
     }
 
-    /// The synced watchers of some events, each with what it watches of them, ordered.
+    /// Returns the synced watchers that match `events`, in a fixed order, each with the events that
+    /// it matches.
     fn pick(&self, events: &[Event]) -> Vec<(WatcherKey, Picked)> {
         if let [event] = events {
             let mut picked = Vec::new();
@@ -580,8 +593,8 @@ impl Hub {
         picked.into_iter().map(of).collect()
     }
 
-    /// Takes a watcher out of everything but its stream's list.
-    pub(super) fn forget(&mut self, key: WatcherKey) -> Watcher {
+    /// Removes a watcher from all of the hub's structures except its stream's `watchers` map.
+    pub(super) fn remove_watcher(&mut self, key: WatcherKey) -> Watcher {
         let watcher = self.watchers.remove(&key).expect("a stream's watcher exists");
         self.key_bytes -= key_bytes(&watcher.request.range);
         if watcher.synced {
@@ -608,7 +621,7 @@ impl Hub {
         let id = watcher.stream;
         let stream = self.streams.get_mut(&id).expect("a watcher has a stream");
         if let Some((message, joined)) = stream.open_message(watcher.message)
-            && *joined + bytes <= JOINED_BYTES_MAX
+            && *joined + bytes <= COALESCED_BYTES_MAX
         {
             let WatchOut::Events { revision, batches: before, .. } = message else {
                 unreachable!("a watcher's message carries its events")
@@ -646,13 +659,13 @@ impl Hub {
         }
     }
 
-    /// Streams that have got something to send since they were last emptied or announced.
+    /// Returns the streams that have become ready to send since the last call.
     pub fn take_ready(&mut self) -> Vec<StreamId> {
         std::mem::take(&mut self.ready)
     }
 
-    /// Messages of a stream in sending order, up to about `bytes_max` and at least one if there
-    /// is any. What is left is announced again.
+    /// Dequeues a stream's messages in order, up to about `bytes_max` bytes but at least one. If
+    /// messages remain, the stream is marked as ready again.
     pub fn take(&mut self, id: StreamId, bytes_max: usize) -> Vec<WatchOut> {
         let Some(stream) = self.streams.get_mut(&id) else { return Vec::new() };
         let mut out = Vec::new();
@@ -682,7 +695,7 @@ impl Hub {
     }
 }
 
-/// A watcher's share of a revision after its filters, if anything is left.
+/// Applies a watcher's filters to the events picked for it. Returns `None` if no event passes.
 pub(super) fn refs_for(
     watcher: &Watcher,
     revision: i64,

@@ -1,7 +1,7 @@
-//! Which watchers want a key: exact keys in a map, ranges in an interval tree.
+//! Finds the watchers of a key. Single keys are kept in a map, and ranges in an interval tree.
 //!
-//! The interval tree is a treap by (start, end) whose nodes know the farthest end below them, so
-//! that a search leaves out every subtree that ends before the key. Watchers of one and the same
+//! The interval tree is a treap ordered by (start, end). Each node stores the largest end in its
+//! subtree, so that a search skips every subtree that ends before the key. Watchers of an identical
 //! range share a node. Insert and remove are O(log n) expected, a search O(log n + found).
 
 use crate::types::KeyRange;
@@ -10,14 +10,14 @@ use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A watcher's number in the hub.
+/// Identifies a watcher within the hub, across all streams.
 pub(super) type WatcherKey = u64;
 
 #[derive(Debug)]
 pub(super) struct Index {
     single: BTreeMap<Bytes, BTreeSet<WatcherKey>>,
     ranges: Link,
-    /// Draws the treap's priorities: the shape depends on the order of calls alone.
+    /// Generates the treap's priorities. Its seed is fixed, so the tree's shape is deterministic.
     prng: Prng,
 }
 
@@ -28,9 +28,9 @@ struct Node {
     start: Bytes,
     end: End,
     watchers: BTreeSet<WatcherKey>,
-    /// The farthest end in this subtree.
+    /// The largest range end in this subtree.
     farthest: End,
-    /// Not below either child's.
+    /// The treap priority, which is at least that of each child.
     priority: u64,
     left: Link,
     right: Link,
@@ -105,7 +105,7 @@ impl Index {
         }
     }
 
-    /// Hands every watcher of `key` to `visit`, each once, in no particular order.
+    /// Calls `visit` once for each watcher of `key`, in no particular order.
     pub fn each(&self, key: &[u8], visit: &mut dyn FnMut(WatcherKey)) {
         if let Some(watchers) = self.single.get(key) {
             watchers.iter().copied().for_each(&mut *visit);

@@ -1,35 +1,36 @@
-//! Watching: who wants to know about which keys, and what they have been told.
+//! Watches: tracks which watchers cover which keys, and queues events for them.
 //!
-//! The [`Hub`] is pure: streams and watchers are numbers, time is handed in, output is taken
-//! out. `node` feeds it what apply yields and lets it catch up; `api` turns [`WatchOut`] into
-//! messages.
+//! The [`Hub`] does no I/O. Streams and watchers are numeric IDs, time is passed in, and output is
+//! polled. `node` publishes applied events to it and drives catch-up; `api` encodes [`WatchOut`] as
+//! responses.
 //!
 //! ```text
-//!              publish (newest events)
+//!              publish (latest events)
 //!                    │
-//!   created ──▶  synced ◀──────────────┐ read up to the newest revision
+//!   created ──▶  synced ◀──────────────┐ read up to the latest revision
 //!      │             │ buffer full     │
 //!      │             ▼                 │
-//!      └───────▶ unsynced ──▶ catch_up (from the feed, while the buffer has room)
+//!      └───────▶ unsynced ──▶ catch_up (from the feed, while the buffer has space)
 //!   start in         │
 //!   the past         ▼ next revision is compacted
 //!                canceled
 //! ```
 //!
-//! ## What a watcher may rely on
+//! ## Guarantees
 //!
-//! - Its events come in revision order, each once, none left out, from its start revision on.
-//! - All its events of one revision come in one [`EventRefs`].
-//! - A progress message names a revision up to which everything of the watcher (or, for a
-//!   requested one, of the whole stream) lies before it in the same stream.
-//! - A watcher costs bounded memory: its stream's buffer, then only its place in the feed.
+//! - A watcher gets every event from its start revision on, exactly once and in revision order.
+//! - All of a watcher's events for one revision arrive in one [`EventRefs`].
+//! - A progress notification for a revision follows all of the watcher's events up to that revision
+//!   in the stream. For a requested notification, this holds for all watchers of the stream.
+//! - A watcher uses bounded memory. Once its stream's buffer is full, only its position in the feed
+//!   is kept.
 //!
-//! ## Why is a requested progress dropped when a watcher lags?
+//! ## Why is a progress request dropped when a watcher lags?
 //!
 //! etcd does the same, and its clients ask again. Answering later would need a queue of answers
 //! that a client could grow without bound.
 //!
-//! Read first: `hub`. `catch_up` lets them read the past, `index` finds the watchers of a key.
+//! Read first: `hub`. `catch_up` serves past revisions, and `index` finds the watchers of a key.
 
 mod catch_up;
 mod hub;

@@ -1,4 +1,4 @@
-//! The hub story by story, and against a list of everything that ever happened.
+//! Scenario tests of the hub, and a property test against the full event history.
 
 use super::*;
 use crate::mvcc::tests::{Kit, put, put_request, range};
@@ -46,8 +46,8 @@ impl World {
     fn take(&mut self) -> Vec<WatchOut> {
         self.hub.take(STREAM, usize::MAX)
     }
-    /// What is sent, in short.
-    fn told(&mut self) -> Vec<String> {
+    /// Takes the stream's queued messages and formats each as a short string.
+    fn sent(&mut self) -> Vec<String> {
         self.take().iter().map(short).collect()
     }
 }
@@ -57,13 +57,13 @@ fn long_keys_are_bounded_together_and_given_back() {
     let mut world = World::new();
     let long = "k".repeat(1 << 20);
     (0..70).for_each(|_| world.create(&long, "", 0));
-    let created = |told: Vec<String>| told.iter().filter(|told| told.contains("created")).count();
-    assert_eq!(created(world.told()), 64);
+    let created = |sent: Vec<String>| sent.iter().filter(|sent| sent.contains("created")).count();
+    assert_eq!(created(world.sent()), 64);
     world.create("short", "", 0);
-    assert_eq!(created(world.told()), 1, "who has an ordinary key notices nothing");
+    assert_eq!(created(world.sent()), 1, "a watcher with a short key is not affected");
     world.hub.cancel(STREAM, 0);
     (0..2).for_each(|_| world.create(&long, "", 0));
-    assert_eq!(created(world.told()), 1);
+    assert_eq!(created(world.sent()), 1);
 }
 
 fn short(out: &WatchOut) -> String {
@@ -102,8 +102,8 @@ fn from_now_on() {
     world.put("b", "1");
     world.put("c", "1");
     world.delete("a");
-    assert_eq!(world.told(), ["0 created @2", "1 created @2", "0 +a3 -a6", "1 +a3 +b4 -a6"]);
-    assert_eq!(world.told(), Vec::<String>::new());
+    assert_eq!(world.sent(), ["0 created @2", "1 created @2", "0 +a3 -a6", "1 +a3 +b4 -a6"]);
+    assert_eq!(world.sent(), Vec::<String>::new());
 }
 
 #[test]
@@ -114,10 +114,10 @@ fn from_the_past_then_on() {
     }
     world.create("a", "", 2);
     world.put("a", "");
-    assert_eq!(world.told(), ["0 created @4"]);
+    assert_eq!(world.sent(), ["0 created @4"]);
     assert!(!world.catch_up());
     world.put("a", "");
-    assert_eq!(world.told(), ["0 +a2 +a4 +a5 +a6"]);
+    assert_eq!(world.sent(), ["0 +a2 +a4 +a5 +a6"]);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn from_the_future_nothing_older() {
     for _ in 0..4 {
         world.put("a", "");
     }
-    assert_eq!(world.told(), ["0 created @1", "0 +a4 +a5"]);
+    assert_eq!(world.sent(), ["0 created @1", "0 +a4 +a5"]);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn refusals_and_ids() {
     world.hub.cancel(STREAM, 1);
     create(&mut world, 1);
     assert_eq!(
-        world.told(),
+        world.sent(),
         [
             "1 created @1",
             "0 created @1",
@@ -163,10 +163,10 @@ fn refusals_and_ids() {
             "1 created @1",
         ]
     );
-    // An empty key is the zero byte, with "\0" everything.
+    // An empty key is treated as "\0", so with the range end "\0" it watches all keys.
     world.create("", "\0", 0);
     world.put("z", "");
-    assert_eq!(world.told(), ["3 created @1", "3 +z2"]);
+    assert_eq!(world.sent(), ["3 created @1", "3 +z2"]);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn filters_and_whole_revisions() {
     ];
     let txn = TxnRequest { compare: vec![], success: ops, failure: vec![] };
     world.apply(&Command::Txn(txn));
-    assert_eq!(world.told(), ["0 -b3", "1 +a3 +c3"]);
+    assert_eq!(world.sent(), ["0 -b3", "1 +a3 +c3"]);
 }
 
 #[test]
@@ -199,12 +199,12 @@ fn a_compacted_start_is_created_then_canceled() {
     world.create("a", "", 3);
     world.create("a", "", 4);
     world.catch_up();
-    assert_eq!(world.told(), ["0 created @6", "1 created @6", "0 compacted 4 @0", "1 +a4 +a5 +a6"]);
+    assert_eq!(world.sent(), ["0 created @6", "1 created @6", "0 compacted 4 @0", "1 +a4 +a5 +a6"]);
     assert_eq!(world.hub.counts().watchers, 1);
 }
 
 #[test]
-fn events_join_what_waits_but_not_beyond_what_else_was_said() {
+fn events_are_coalesced_but_not_across_other_messages() {
     let mut world = World::new();
     world.create("a", "", 0);
     world.create("b", "", 0);
@@ -215,17 +215,17 @@ fn events_join_what_waits_but_not_beyond_what_else_was_said() {
     world.hub.request_progress(STREAM);
     world.put("a", "");
     world.put("a", "");
-    let told = world.take();
-    let short_of: Vec<String> = told.iter().map(short).collect();
+    let sent = world.take();
+    let short_of: Vec<String> = sent.iter().map(short).collect();
     assert_eq!(short_of, ["0 +a2 +a4", "1 +b3", "-1 progress @4", "0 +a5 +a6"]);
-    for message in &told[..2] {
+    for message in &sent[..2] {
         assert!(matches!(message, WatchOut::Events { revision: 4, .. }), "headers never fall");
     }
-    // What was taken gets nothing more, and no message grows without end.
+    // Events are not appended to a message that was taken, or beyond the size limit.
     world.put("a", "");
-    assert_eq!(world.told(), ["0 +a7"]);
+    assert_eq!(world.sent(), ["0 +a7"]);
     (0..3).for_each(|_| world.put("a", &"v".repeat(40 << 10)));
-    assert_eq!(world.told(), ["0 +a8", "0 +a9", "0 +a10"]);
+    assert_eq!(world.sent(), ["0 +a8", "0 +a9", "0 +a10"]);
 }
 
 #[test]
@@ -240,17 +240,17 @@ fn a_full_stream_falls_back_to_the_feed() {
     let counts = world.hub.counts();
     assert_eq!(counts.unsynced, 1);
     assert!(counts.buffered_bytes <= 2000);
-    // Nobody reads: nothing more is buffered, and catching up is not asked for again.
+    // While the client does not read, catch-up buffers nothing more and reports no progress.
     assert!(!world.catch_up());
     assert_eq!(world.hub.counts().buffered_bytes, counts.buffered_bytes);
-    let mut told = Vec::new();
+    let mut sent = Vec::new();
     for _ in 0..40 {
-        told.extend(world.take());
+        sent.extend(world.take());
         world.catch_up();
     }
     world.put("a", "");
-    told.extend(world.take());
-    let revisions: Vec<i64> = told
+    sent.extend(world.take());
+    let revisions: Vec<i64> = sent
         .iter()
         .filter_map(|out| match out {
             WatchOut::Events { batches, .. } => Some(batches.iter().map(|b| b.revision)),
@@ -269,19 +269,19 @@ fn a_revision_larger_than_the_buffer_is_sent_alone() {
     world.put("a", &"x".repeat(5000));
     world.put("a", &"x".repeat(5000));
     world.create("a", "", 2);
-    let mut told = Vec::new();
+    let mut sent = Vec::new();
     for _ in 0..4 {
         world.catch_up();
-        told.extend(world.told());
+        sent.extend(world.sent());
     }
-    assert_eq!(told, ["0 created @3", "0 +a2", "0 +a3"]);
+    assert_eq!(sent, ["0 created @3", "0 +a2", "0 +a3"]);
 }
 
 #[test]
 fn requested_progress_waits_for_nobody() {
     let mut world = World::new();
     world.hub.request_progress(STREAM);
-    assert!(world.told().is_empty(), "no watchers");
+    assert!(world.sent().is_empty(), "no watchers");
     world.put("a", "");
     world.create("a", "", 0);
     world.hub.request_progress(STREAM);
@@ -289,11 +289,11 @@ fn requested_progress_waits_for_nobody() {
     world.hub.request_progress(STREAM);
     world.catch_up();
     world.hub.request_progress(STREAM);
-    // The very next revision is in the future as well.
+    // A watcher that starts at the very next revision also counts as starting in the future.
     world.create("a", "", 3);
     world.hub.request_progress(STREAM);
     assert_eq!(
-        world.told(),
+        world.sent(),
         [
             "0 created @2",
             "-1 progress @2",
@@ -305,7 +305,7 @@ fn requested_progress_waits_for_nobody() {
     );
     world.put("b", "");
     world.hub.request_progress(STREAM);
-    assert_eq!(world.told(), ["-1 progress @3"]);
+    assert_eq!(world.sent(), ["-1 progress @3"]);
 }
 
 #[test]
@@ -317,20 +317,20 @@ fn progress_is_notified_after_silence() {
     world.take();
     world.hub.tick(999);
     world.put("b", "");
-    assert!(world.told().is_empty());
+    assert!(world.sent().is_empty());
     world.hub.tick(1000);
-    assert_eq!(world.told(), ["0 progress @2"]);
+    assert_eq!(world.sent(), ["0 progress @2"]);
     world.hub.tick(1500);
     world.put("a", "");
     world.hub.tick(2000);
-    assert_eq!(world.told(), ["0 +a3"]);
+    assert_eq!(world.sent(), ["0 +a3"]);
     world.hub.tick(2499);
-    assert!(world.told().is_empty());
+    assert!(world.sent().is_empty());
     world.hub.tick(2500);
-    assert_eq!(world.told(), ["0 progress @3"]);
+    assert_eq!(world.sent(), ["0 progress @3"]);
     world.hub.cancel(STREAM, 0);
     world.hub.tick(99_999);
-    assert_eq!(world.told(), ["0 canceled"]);
+    assert_eq!(world.sent(), ["0 canceled"]);
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec(step, 1..120)
 }
 
-/// What one watcher is owed and has got.
+/// A watcher's parameters, and the events that it has received.
 struct Expected {
     range: KeyRange,
     start: i64,
@@ -412,7 +412,7 @@ struct Expected {
 }
 
 impl Expected {
-    fn owed(&self, history: &[Event], until: i64) -> Vec<(i64, Event)> {
+    fn expected_events(&self, history: &[Event], until: i64) -> Vec<(i64, Event)> {
         let wanted = |e: &&Event| {
             let main = e.kv.mod_revision;
             let filtered = match e.kind {
@@ -429,27 +429,28 @@ impl Expected {
 #[derive(Default)]
 struct Client {
     watchers: BTreeMap<i64, Expected>,
-    /// Created, in the order of the answers to come.
-    asked: std::collections::VecDeque<Expected>,
+    /// Create requests that await their response, in order.
+    pending: std::collections::VecDeque<Expected>,
 }
 
 impl Client {
     fn receive(&mut self, out: WatchOut, history: &[Event]) {
         match out {
             WatchOut::Created { watch_id, revision } => {
-                let mut expected = self.asked.pop_front().unwrap();
+                let mut expected = self.pending.pop_front().unwrap();
                 if expected.start == 0 {
                     expected.start = revision + 1;
                 }
                 assert!(self.watchers.insert(watch_id, expected).is_none_or(|w| w.compacted));
             }
-            WatchOut::Refused { .. } => drop(self.asked.pop_front().unwrap()),
+            WatchOut::Refused { .. } => drop(self.pending.pop_front().unwrap()),
             WatchOut::Canceled { watch_id, compact_revision, .. } => {
                 let mut watcher = self.watchers.remove(&watch_id).unwrap();
                 if let Some(at) = compact_revision {
-                    // Everything it misses is older than the compact revision.
-                    let owed = watcher.owed(history, i64::MAX);
-                    assert!(owed.starts_with(&watcher.got));
+                    // The watcher received a prefix of its events, and started before the
+                    // compaction.
+                    let expected_events = watcher.expected_events(history, i64::MAX);
+                    assert!(expected_events.starts_with(&watcher.got));
                     assert!(watcher.start < at);
                     watcher.compacted = true;
                 }
@@ -457,7 +458,7 @@ impl Client {
             WatchOut::Progress { watch_id, revision } => {
                 assert_eq!(watch_id, -1);
                 for watcher in self.watchers.values() {
-                    assert_eq!(watcher.got, watcher.owed(history, revision));
+                    assert_eq!(watcher.got, watcher.expected_events(history, revision));
                 }
             }
             WatchOut::Events { watch_id, revision, batches, .. } => {
@@ -470,8 +471,8 @@ impl Client {
                         watcher.got.push((batch.revision, bare));
                     }
                     assert!(watcher.got.len() > before, "an empty batch");
-                    // The revision is complete, and nothing was left out before it.
-                    assert_eq!(watcher.got, watcher.owed(history, batch.revision));
+                    // The revision is complete, and no earlier event was skipped.
+                    assert_eq!(watcher.got, watcher.expected_events(history, batch.revision));
                 }
             }
         }
@@ -488,7 +489,7 @@ proptest! {
         world.hub.close_stream(STREAM, usize::MAX);
         let mut history: Vec<Event> = Vec::new();
         let mut clients: BTreeMap<StreamId, Client> = BTreeMap::new();
-        // A stream id is never used again: each close moves on to the next generation.
+        // Stream IDs must not be reused, so each close starts a new generation.
         let mut generation = [0_u64; 3];
         let id = |generation: &[u64; 3], stream: u64| {
             StreamId(stream * 1000 + generation[stream as usize])
@@ -521,7 +522,7 @@ proptest! {
                         ..CreateRequest::default()
                     };
                     let stream = id(&generation, stream);
-                    clients.get_mut(&stream).unwrap().asked.push_back(Expected {
+                    clients.get_mut(&stream).unwrap().pending.push_back(Expected {
                         range: request.range.clone(),
                         start: start_revision,
                         filters,
@@ -557,7 +558,7 @@ proptest! {
                 }
             }
         }
-        // Everybody reads on until nothing is left.
+        // Catch up and drain all streams until no messages are left.
         let mut quiet = false;
         while !quiet {
             let mut more = true;
@@ -575,9 +576,9 @@ proptest! {
         prop_assert_eq!(world.hub.counts().unsynced, 0);
         prop_assert_eq!(world.hub.counts().buffered_bytes, 0);
         for client in clients.values() {
-            prop_assert!(client.asked.is_empty());
+            prop_assert!(client.pending.is_empty());
             for watcher in client.watchers.values() {
-                prop_assert_eq!(&watcher.got, &watcher.owed(&history, i64::MAX));
+                prop_assert_eq!(&watcher.got, &watcher.expected_events(&history, i64::MAX));
             }
         }
     }
