@@ -1,7 +1,8 @@
-//! Who may ask for what.
+//! Permission checks for requests.
 //!
-//! The refusals and their order are etcd's (server/auth/store.go, server/etcdserver/apply/auth.go
-//! of 3.6): nobody named, then an old revision, then an unknown user, then the range.
+//! The errors and their order follow etcd 3.6 (server/auth/store.go,
+//! server/etcdserver/apply/auth.go): no user, then a stale auth revision, then an unknown user,
+//! then the key range.
 
 use super::state::AuthState;
 use crate::types::auth::{AuthCommand, Caller, ROOT};
@@ -11,21 +12,22 @@ use crate::types::command::{
 use crate::types::{ApiError, KeyRange, LeaseId, StorageError};
 use bytes::Bytes;
 
-/// What a request wants to do with a range of keys.
+/// The kind of access that a request needs to a key range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     Read,
     Write,
 }
 
-/// Tells the keys that are attached to a lease; none for one that does not exist.
+/// A callback that returns the keys attached to a lease, or no keys if the lease does not exist.
 pub type LeaseKeys<'a> = &'a dyn Fn(LeaseId) -> Result<Vec<Bytes>, StorageError>;
 
-/// A check that has to look at leases may meet a damaged store.
+/// The result of a check that reads the store. The outer error is a storage failure, and the inner
+/// error rejects the request.
 pub type Checked = Result<Result<(), ApiError>, StorageError>;
 
-/// Goes on only after a check that found nothing.
-macro_rules! passed {
+/// Returns the rejection from the enclosing function if a check fails.
+macro_rules! try_check {
     ($check:expr) => {
         if let Err(error) = $check {
             return Ok(Err(error));
@@ -34,7 +36,7 @@ macro_rules! passed {
 }
 
 impl AuthState {
-    /// One range of keys.
+    /// Checks that `caller` has the access `need` to every key in `range`.
     pub fn check_range(
         &self,
         caller: Option<&Caller>,
@@ -59,7 +61,7 @@ impl AuthState {
         if permitted { Ok(()) } else { Err(ApiError::PermissionDenied) }
     }
 
-    /// What only the root role may ask.
+    /// Checks that `caller` has the root role, if auth is enabled.
     pub fn check_admin(&self, caller: Option<&Caller>) -> Result<(), ApiError> {
         if !self.is_enabled() {
             return Ok(());
@@ -71,18 +73,18 @@ impl AuthState {
         if user.has_role(ROOT) { Ok(()) } else { Err(ApiError::PermissionDenied) }
     }
 
-    /// What any user may ask.
+    /// Checks that the caller is authenticated, if auth is enabled.
     pub fn check_known(&self, caller: Option<&Caller>) -> Result<(), ApiError> {
         if self.is_enabled() && caller.is_none() { Err(ApiError::UserEmpty) } else { Ok(()) }
     }
 
-    /// A user may look at itself, and root at everybody.
+    /// Checks access to a user's details. Users may read their own, and root may read everyone's.
     pub fn check_user_get(&self, caller: Option<&Caller>, user: &str) -> Result<(), ApiError> {
         let itself = caller.is_some_and(|caller| caller.user == user);
         if itself { Ok(()) } else { self.check_admin(caller) }
     }
 
-    /// A user may look at the roles it has, and root at all.
+    /// Checks access to a role's details. Users may read their own roles, and root may read all.
     pub fn check_role_get(&self, caller: Option<&Caller>, role: &str) -> Result<(), ApiError> {
         let user = caller.and_then(|caller| self.user(&caller.user));
         if user.is_some_and(|user| user.has_role(role)) {
@@ -91,24 +93,24 @@ impl AuthState {
         self.check_admin(caller)
     }
 
-    /// Every key of a lease.
+    /// Checks that `caller` has the access `need` to every key attached to a lease.
     pub fn check_lease(
         &self,
         caller: Option<&Caller>,
         need: Need,
         keys: impl FnOnce() -> Result<Vec<Bytes>, StorageError>,
     ) -> Checked {
-        // No need to look them up for most.
+        // Skip reading the keys if auth is disabled or the caller has the root role.
         if self.check_admin(caller).is_ok() {
             return Ok(Ok(()));
         }
         for key in keys()? {
-            passed!(self.check_range(caller, need, &KeyRange::single(key)));
+            try_check!(self.check_range(caller, need, &KeyRange::single(key)));
         }
         Ok(Ok(()))
     }
 
-    /// A read of a range.
+    /// Checks that `caller` may read the range of `request`.
     pub fn check_read(
         &self,
         caller: Option<&Caller>,
@@ -117,8 +119,9 @@ impl AuthState {
         self.check_range(caller, Need::Read, &request.range)
     }
 
-    /// A command, at apply. What the members ask among themselves needs no caller: it is told by
-    /// its form (an expiry has its leader's term), which clients have no way to send.
+    /// Checks that `caller` may run `command`, when it is applied. Commands that members propose
+    /// themselves need no caller. They are recognized by a form that clients cannot send: a lease
+    /// expiry, for example, carries the leader's term.
     pub fn check_command(
         &self,
         caller: Option<&Caller>,
@@ -134,15 +137,15 @@ impl AuthState {
             Command::Txn(txn) => self.check_txn(caller, txn, keys),
             Command::LeaseRevoke { ids, leader: None } => {
                 for id in ids {
-                    passed!(self.check_lease(caller, Need::Write, || keys(*id))?);
+                    try_check!(self.check_lease(caller, Need::Write, || keys(*id))?);
                 }
                 Ok(Ok(()))
             }
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(Ok(())),
             Command::Auth(_) | Command::Compact(_) => Ok(self.check_admin(caller)),
-            // Any user may; the member that took it has checked that there is one.
+            // Any user may grant a lease. The proposing member has checked authentication.
             Command::LeaseGrant { .. } => Ok(Ok(())),
-            // Asked for in the default keyspace, by its root.
+            // A restore is authorized in the default keyspace, where it requires the root role.
             Command::Load(_) => Ok(Ok(())),
             Command::LeaseRevoke { leader: Some(_), .. }
             | Command::LeaseCheckpoint { .. }
@@ -152,13 +155,13 @@ impl AuthState {
 
     fn check_put(&self, caller: Option<&Caller>, put: &PutRequest, keys: LeaseKeys<'_>) -> Checked {
         let range = KeyRange::single(put.key.clone());
-        passed!(self.check_range(caller, Need::Write, &range));
+        try_check!(self.check_range(caller, Need::Write, &range));
         if !put.lease.is_none() {
-            // Who could not revoke the lease may not attach to it either.
-            passed!(self.check_lease(caller, Need::Write, || keys(put.lease))?);
+            // Attaching a key to a lease needs the same permissions as revoking the lease.
+            try_check!(self.check_lease(caller, Need::Write, || keys(put.lease))?);
         }
         if put.prev_kv {
-            passed!(self.check_range(caller, Need::Read, &range));
+            try_check!(self.check_range(caller, Need::Read, &range));
         }
         Ok(Ok(()))
     }
@@ -175,7 +178,8 @@ impl AuthState {
         Ok(())
     }
 
-    /// Compares and both branches, at every depth: what is not taken today may be taken tomorrow.
+    /// Checks the compares and both branches of a txn at every nesting level, regardless of which
+    /// branch will be taken.
     pub fn check_txn(
         &self,
         caller: Option<&Caller>,
@@ -183,10 +187,10 @@ impl AuthState {
         keys: LeaseKeys<'_>,
     ) -> Checked {
         for compare in &txn.compare {
-            passed!(self.check_range(caller, Need::Read, &compare.range));
+            try_check!(self.check_range(caller, Need::Read, &compare.range));
         }
         for op in txn.success.iter().chain(&txn.failure) {
-            passed!(match op {
+            try_check!(match op {
                 RequestOp::Range(range) => self.check_read(caller, range),
                 RequestOp::Put(put) => self.check_put(caller, put, keys)?,
                 RequestOp::DeleteRange(delete) => self.check_delete(caller, delete),

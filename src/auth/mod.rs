@@ -1,21 +1,21 @@
-//! Users, roles and what they may do: etcd's RBAC as a replicated value.
+//! Users, roles and permissions: etcd's RBAC as replicated state.
 //!
 //! ```text
-//!   AuthCommand ──▶ AuthState::apply ──▶ AuthDone { reply, rows to store, tokens }   (in the log's order)
-//!   Caller + request ──▶ AuthState::check_* ──▶ Ok, or the refusal                  (at apply and at reads)
+//!   AuthCommand ──▶ AuthState::apply ──▶ AuthDone { reply, rows to store, tokens }   (in log order)
+//!   Caller + request ──▶ AuthState::check_* ──▶ Ok or an error               (on apply and on reads)
 //! ```
 //!
-//! Promises: the same commands in the same order give the same users, roles, revision and
-//! refusals on every member. A check looks at nothing but the state, the caller and the request,
-//! at every depth of nested transactions. A single-key permission is that key alone, for ranges
-//! and watches alike; adjacent permissions add up to one range, as in etcd.
+//! The same commands in the same order give the same users, roles, revision and errors on every
+//! member. A check depends only on this state, the caller and the request, and covers nested
+//! transactions at every depth. A single-key permission covers only that key, for ranges and
+//! watches alike. Adjacent permissions merge into one range, as in etcd.
 //!
-//! The auth revision starts at 1 and grows with every change of a user or role and with
-//! disabling (not with enabling): a caller who was told apart under an older one is refused, so a
-//! permission that was taken away is gone for requests that are already on their way.
+//! The auth revision starts at 1. It increases with every change to a user or role, and when auth
+//! is disabled (but not when it is enabled). A caller that was identified at an older revision is
+//! rejected, so revoking a permission also affects requests that are already in flight.
 //!
-//! Refuses to know: passwords (hashes are opaque here), tokens and their lifetimes, who is
-//! connected, where the rows are stored.
+//! Out of scope: passwords (hashes are opaque here), tokens and their lifetimes, connections, and
+//! where the rows are stored.
 //!
 //! Read first: `state`, then `check`.
 

@@ -1,24 +1,24 @@
-//! The union of key ranges that a user's roles add up to.
+//! A user's effective permissions: the union of the key ranges of the user's roles.
 
 use crate::types::KeyRange;
 use crate::types::auth::Permission;
 use bytes::Bytes;
 
-/// Disjoint half-open intervals, ascending, with gaps between them. `None` ends nowhere.
+/// Sorted half-open intervals that neither overlap nor touch. An end of `None` is unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Intervals(Vec<(Bytes, Option<Bytes>)>);
 
-/// What a range covers: the first key in it, and the first key after it.
+/// Converts a key range to a half-open interval. An end of `None` is unbounded.
 fn bounds(range: &KeyRange) -> (Bytes, Option<Bytes>) {
     if range.is_single() {
-        // The next key there is: the same with a zero byte after it.
+        // The smallest key after `key` is `key` followed by a zero byte.
         let next = [&range.key[..], b"\0"].concat();
         return (range.key.clone(), Some(next.into()));
     }
     (range.key.clone(), (!range.is_from_key()).then(|| range.end.clone()))
 }
 
-/// Whether an end lies at or after another.
+/// Whether `end >= other`, where `None` is greater than every key.
 fn reaches(end: Option<&Bytes>, other: Option<&Bytes>) -> bool {
     match (end, other) {
         (None, _) => true,
@@ -34,7 +34,7 @@ impl Intervals {
         let mut merged: Vec<(Bytes, Option<Bytes>)> = Vec::new();
         for (begin, end) in all {
             match merged.last_mut() {
-                // Touching is enough: no key lies between.
+                // Merge intervals that merely touch too, since no key lies between them.
                 Some((_, last)) if reaches(last.as_ref(), Some(&begin)) => {
                     if !reaches(last.as_ref(), end.as_ref()) {
                         *last = end;
@@ -48,7 +48,7 @@ impl Intervals {
 
     fn cover(&self, range: &KeyRange) -> bool {
         let (begin, end) = bounds(range);
-        // The last interval that begins at or before the range: no other can hold its first key.
+        // Only the last interval that starts at or before the range can contain its first key.
         let at = self.0.partition_point(|(from, _)| *from <= begin);
         let Some((_, to)) = at.checked_sub(1).map(|at| &self.0[at]) else { return false };
         let holds_begin = to.as_ref().is_none_or(|to| begin < *to);
@@ -56,7 +56,7 @@ impl Intervals {
     }
 }
 
-/// What one user may read and write.
+/// The key ranges that one user may read and write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rights {
     read: Intervals,

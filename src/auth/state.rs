@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// `None` for one without a password.
+    /// `None` for a user without a password.
     pub password_hash: Option<Bytes>,
     pub roles: BTreeSet<String>,
-    /// What the roles add up to; follows from them.
+    /// The effective permissions, derived from `roles`.
     pub(super) rights: Rights,
 }
 
@@ -25,10 +25,11 @@ impl User {
     }
 }
 
-/// Ordered by key and end; one kind for each range.
+/// A role's permissions: the kind of access for each (key, range end).
 type Role = BTreeMap<(Bytes, Bytes), PermissionKind>;
 
-/// See the module's documentation. Cloning copies references.
+/// A keyspace's users and roles, its auth revision, and whether auth is enabled. Clones share the
+/// individual users and roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthState {
     enabled: bool,
@@ -44,11 +45,11 @@ impl Default for AuthState {
     }
 }
 
-/// What came of one command.
+/// The outcome of one auth command.
 #[derive(Debug)]
 pub struct AuthDone {
     pub reply: Reply,
-    /// Rows to store, or to remove.
+    /// Rows to store, or to remove if the value is `None`.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     pub tokens: Vec<TokenChange>,
 }
@@ -67,21 +68,21 @@ impl AuthState {
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(|user| &**user)
     }
-    /// By name.
+    /// Returns all users, ordered by name.
     pub fn users(&self) -> impl Iterator<Item = (&String, &User)> {
         self.users.iter().map(|(name, user)| (name, &**user))
     }
     pub fn roles(&self) -> impl Iterator<Item = &String> {
         self.roles.keys()
     }
-    /// What a role may do, by key; `None` for one that does not exist.
+    /// Returns a role's permissions ordered by key, or `None` if the role does not exist.
     pub fn permissions(&self, role: &str) -> Option<Vec<Permission>> {
         let role = self.roles.get(role)?;
         Some(permissions(role).collect())
     }
 
-    /// Makes the change, or refuses it and changes nothing. `index` is the command's place in the
-    /// log: it makes a token one that never was before.
+    /// Applies an auth command. On error, nothing is changed. `index` is the command's log index,
+    /// which is appended to a new token to make it unique.
     pub fn apply(&mut self, command: &AuthCommand, index: LogIndex) -> Result<AuthDone, ApiError> {
         let mut done = AuthDone { reply: Reply::Auth, rows: Vec::new(), tokens: Vec::new() };
         match command {
@@ -118,8 +119,8 @@ impl AuthState {
         Ok(done)
     }
 
-    /// The password was checked by the member that asks; whether it is still that one shows in
-    /// the revision of the answer.
+    /// Issues a token. The proposing member has already verified the password, and uses the auth
+    /// revision in the reply to detect that the password may have changed since.
     fn authenticate(
         &self,
         user: &str,
@@ -167,14 +168,14 @@ impl AuthState {
             }
             AuthCommand::UserChangePassword { user: name, password_hash } => {
                 let mut user = User::clone(known(name)?);
-                // Who has no password keeps having none.
+                // A user that was created without a password does not get one.
                 user.password_hash = user.password_hash.map(|_| password_hash.clone());
                 done.tokens.push(TokenChange::UserGone { user: name.clone() });
                 (name, user)
             }
             AuthCommand::UserGrantRole { user: name, role } => {
                 let mut user = User::clone(known(name)?);
-                // The root role need not exist to be given.
+                // The root role can be granted even if it has not been created.
                 if role != ROOT && !self.roles.contains_key(role) {
                     return Err(ApiError::RoleNotFound);
                 }
@@ -219,7 +220,7 @@ impl AuthState {
                 known(name)?;
                 self.roles.remove(name);
                 done.rows.push((row(ROLE, name), None));
-                for (user, mut without) in self.having(name) {
+                for (user, mut without) in self.users_with_role(name) {
                     without.roles.remove(name);
                     self.store_user(&user, without, done);
                 }
@@ -246,20 +247,20 @@ impl AuthState {
         };
         done.rows.push((row(ROLE, name), Some(encode_role(&role))));
         self.roles.insert(name.clone(), Arc::new(role));
-        for (name, user) in self.having(name) {
-            self.settle(name, user);
+        for (name, user) in self.users_with_role(name) {
+            self.insert_user(name, user);
         }
         self.commit(done);
         Ok(())
     }
 
-    fn having(&self, role: &str) -> Vec<(String, User)> {
-        let having = self.users.iter().filter(|(_, user)| user.has_role(role));
-        having.map(|(name, user)| (name.clone(), User::clone(user))).collect()
+    fn users_with_role(&self, role: &str) -> Vec<(String, User)> {
+        let users_with_role = self.users.iter().filter(|(_, user)| user.has_role(role));
+        users_with_role.map(|(name, user)| (name.clone(), User::clone(user))).collect()
     }
 
-    /// Works out what the user's roles add up to.
-    fn settle(&mut self, name: String, mut user: User) {
+    /// Recomputes the user's effective permissions and inserts the user.
+    fn insert_user(&mut self, name: String, mut user: User) {
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         let all: Vec<Permission> = roles.flat_map(|role| permissions(role)).collect();
         user.rights = Rights::of(all.iter());
@@ -268,7 +269,7 @@ impl AuthState {
 
     fn store_user(&mut self, name: &str, user: User, done: &mut AuthDone) {
         done.rows.push((row(USER, name), Some(encode_user(&user))));
-        self.settle(name.to_owned(), user);
+        self.insert_user(name.to_owned(), user);
     }
 
     fn commit(&mut self, done: &mut AuthDone) {
@@ -287,8 +288,8 @@ impl AuthState {
         out.freeze()
     }
 
-    /// Users (name, hash of the password, roles) and roles that come from elsewhere. Permissions for
-    /// what is no range are left out.
+    /// Builds the state from imported users (name, password hash, roles) and roles. Permissions
+    /// with an invalid range are dropped.
     pub fn assembled(
         enabled: bool,
         revision: u64,
@@ -302,19 +303,19 @@ impl AuthState {
             state.roles.insert(name, Arc::new(role.collect()));
         }
         for (name, password_hash, roles) in users {
-            state.settle(name, User { password_hash, roles, rights: Rights::default() });
+            state.insert_user(name, User { password_hash, roles, rights: Rights::default() });
         }
         state
     }
 
-    /// Every row: what `load` takes.
+    /// Encodes the whole state as rows, which `load` accepts.
     pub fn rows(&self) -> Vec<(Bytes, Bytes)> {
         let users = self.users.iter().map(|(name, user)| (row(USER, name), encode_user(user)));
         let roles = self.roles.iter().map(|(name, role)| (row(ROLE, name), encode_role(role)));
         users.chain(roles).chain([(row(CONFIG, ""), self.encode_config())]).collect()
     }
 
-    /// Puts the state together again from its rows, in any order.
+    /// Rebuilds the state from its rows, in any order.
     pub fn load(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<AuthState, DecodeError> {
         let mut state = AuthState::default();
         let mut users = Vec::new();
@@ -337,13 +338,13 @@ impl AuthState {
             value.finish()?;
         }
         for (name, user) in users {
-            state.settle(name, user);
+            state.insert_user(name, user);
         }
         Ok(state)
     }
 }
 
-/// At least a key, and an end that leaves room for one.
+/// Whether a permission's range has a non-empty start key and can contain a key.
 fn is_valid(range: &KeyRange) -> bool {
     !range.key.is_empty() && !range.is_empty_range()
 }

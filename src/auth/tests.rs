@@ -1,4 +1,4 @@
-//! Scenarios from etcd's rules, and the union of ranges against a naive one.
+//! Scenario tests of etcd's auth rules, and a property test of the union of permission ranges.
 
 use super::rights::Rights;
 use super::*;
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// The state, and the rows as a tree would hold them.
+/// An auth state, and its rows as the META tree would store them.
 #[derive(Default)]
 struct Store {
     state: AuthState,
@@ -69,7 +69,7 @@ fn grant(role: &str, kind: PermissionKind, key: &str, end: &str) -> AuthCommand 
     AuthCommand::RoleGrantPermission { role: role.into(), permission }
 }
 
-/// alice may read [a, c) and write the key b; root is root; users count.
+/// Returns a store with auth enabled, a root user, and alice, who may read [a, c) and write b.
 fn enabled() -> Store {
     let mut store = Store::default();
     for command in [
@@ -100,11 +100,11 @@ fn the_revision_counts_every_change_and_nothing_else() {
     assert_eq!(store.state.revision(), 3, "a role that is there already is no change");
     store.ok(AuthCommand::Enable);
     store.ok(AuthCommand::Enable);
-    assert_eq!(store.state.revision(), 3, "enabling is none");
+    assert_eq!(store.state.revision(), 3, "enabling does not change the revision");
     let done = store.ok(AuthCommand::Disable);
     assert_eq!(done.tokens, [TokenChange::AllGone]);
     store.ok(AuthCommand::Disable);
-    assert_eq!(store.state.revision(), 4, "disabling is one, once");
+    assert_eq!(store.state.revision(), 4, "only the first disable changes the revision");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn refusals_are_etcds() {
 }
 
 #[test]
-fn a_token_is_told_to_everybody_and_dies_with_its_user() {
+fn a_token_is_replicated_and_revoked_with_its_user() {
     let mut store = enabled();
     let ask = AuthCommand::Authenticate { user: "alice".into(), token_prefix: "abc".into() };
     let done = store.ok(ask);
@@ -164,7 +164,7 @@ fn a_token_is_told_to_everybody_and_dies_with_its_user() {
 }
 
 #[test]
-fn who_has_no_password_gets_none_by_a_change() {
+fn a_password_change_gives_a_passwordless_user_none() {
     let mut store = Store::default();
     store.ok(AuthCommand::UserAdd { user: "cn".into(), password_hash: None });
     let password_hash = Bytes::from_static(b"new");
@@ -173,7 +173,7 @@ fn who_has_no_password_gets_none_by_a_change() {
 }
 
 #[test]
-fn nobody_then_old_then_unknown_then_the_range() {
+fn range_checks_fail_in_etcds_order() {
     let store = enabled();
     let check = |caller: Option<&Caller>, need, key: &str, end: &str| {
         store.state.check_range(caller, need, &range(key, end))
@@ -290,7 +290,7 @@ fn small_range() -> impl Strategy<Value = KeyRange> {
     (small_key(), end).prop_map(|(key, end)| KeyRange { key, end })
 }
 
-/// Every key of up to three bytes over the alphabet of the strategies.
+/// Returns all keys of up to three bytes over the alphabet of `small_key`.
 fn all_keys() -> Vec<Vec<u8>> {
     let mut keys = vec![vec![]];
     for _ in 0..3 {
@@ -305,10 +305,10 @@ fn all_keys() -> Vec<Vec<u8>> {
 }
 
 proptest! {
-    /// A range is permitted only if every key in it is inside some permission; and a single key
-    /// exactly then.
+    /// A range is permitted only if each of its keys is covered by some permission. A single key is
+    /// permitted if and only if it is covered.
     #[test]
-    fn rights_are_the_union(granted in prop::collection::vec(small_range(), 0..5), asked in small_range()) {
+    fn rights_are_the_union(granted in prop::collection::vec(small_range(), 0..5), requested in small_range()) {
         let permissions: Vec<Permission> = granted
             .iter()
             .filter(|range| !range.is_empty_range())
@@ -316,16 +316,16 @@ proptest! {
             .collect();
         let rights = Rights::of(permissions.iter());
         let inside = |key: &[u8]| permissions.iter().any(|p| p.range.contains(key));
-        let permitted = rights.read(&asked);
-        if asked.is_single() {
-            prop_assert_eq!(permitted, inside(&asked.key));
+        let permitted = rights.read(&requested);
+        if requested.is_single() {
+            prop_assert_eq!(permitted, inside(&requested.key));
         } else if permitted {
-            for key in all_keys().iter().filter(|key| asked.contains(key)) {
+            for key in all_keys().iter().filter(|key| requested.contains(key)) {
                 prop_assert!(inside(key), "{:?} is not permitted", key);
             }
         }
-        prop_assert!(!rights.write(&asked));
-        if permissions.iter().any(|p| p.range == asked) {
+        prop_assert!(!rights.write(&requested));
+        if permissions.iter().any(|p| p.range == requested) {
             prop_assert!(permitted, "what was granted is permitted");
         }
     }
