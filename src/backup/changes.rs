@@ -1,13 +1,13 @@
-//! What happened after a snapshot, as a continuous backup keeps it: each revision's versions in the form
-//! that snapshots have them in, and when it was seen.
+//! A file format for the changes after a snapshot in a continuous backup. It holds each revision's
+//! versions, encoded as in a snapshot, and the time at which the revision was observed.
 //!
 //! ```text
-//! frame 1       magic, format, first and last revision
-//! frames 2..n   revision, milliseconds since 1970, its versions: key and value of the bucket `key`
-//! frame n+1     how many changes there were; new leases with their seconds; all leases
+//! frame 1       magic, format
+//! frames 2..n   revision, Unix time in ms, versions (key and value as in the bucket `key`)
+//! frame n+1     0, number of changes, new leases with their TTLs, IDs of all live leases
 //! ```
 //!
-//! Frames are `codec::frame`'s, so damage is found wherever it is, and so is a file that was cut.
+//! The frames are those of `codec::frame`, so corruption anywhere is detected, as is truncation.
 
 use crate::codec::frame::{put_frame, split_frame};
 use crate::codec::varint::{put_bytes, put_varint, put_zigzag};
@@ -18,7 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 const MAGIC: &[u8; 8] = b"quorchgs";
 const FORMAT: u64 = 1;
 
-/// One revision.
+/// The changes of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
     pub revision: i64,
@@ -26,13 +26,13 @@ pub struct Change {
     pub versions: Vec<(Bytes, Bytes)>,
 }
 
-/// Some revisions in their order.
+/// A batch of revisions in ascending order, with the state of the leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     pub changes: Vec<Change>,
-    /// Leases that were heard of since the last changes, with the seconds they were granted.
+    /// Leases first seen since the previous batch, with their granted TTLs in seconds.
     pub leases: Vec<(LeaseId, i64)>,
-    /// All that there were when the last change had come.
+    /// All leases that existed at the time of the last change.
     pub alive: Vec<LeaseId>,
 }
 
@@ -68,7 +68,7 @@ impl Changes {
         out.freeze()
     }
 
-    /// All of it, or what is wrong with it.
+    /// Decodes a complete batch. Fails if the input is corrupt or truncated.
     pub fn decode(bytes: &Bytes) -> Result<Changes, DecodeError> {
         let mut rest = BytesMut::from(&bytes[..]);
         let cut = DecodeError { what: "the end marker of the change list", offset: bytes.len() };

@@ -1,4 +1,4 @@
-//! What a backup holds, entry by entry in the file's order.
+//! The contents of a snapshot, and an iterator over its bucket entries in file order.
 
 use super::image::Image;
 use super::manifest;
@@ -16,20 +16,21 @@ use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
-/// The state of one member. Each group is of one moment, and they owe each other nothing.
+/// A member's state for a snapshot. Each group's view is consistent in itself, but views of
+/// different groups may be from different moments.
 #[derive(Clone, Debug)]
 pub struct Contents {
     pub groups: Vec<(GroupId, KeyspaceView)>,
-    /// Of the further groups.
+    /// The catalogue entries of the named keyspaces.
     pub listed: BTreeMap<GroupId, KeyspaceInfo>,
     pub members: Vec<Member>,
     pub removed: Vec<NodeId>,
-    /// The newest entry of group 1 in it.
+    /// The last applied index of the root group.
     pub applied: LogIndex,
     pub term: Term,
 }
 
-/// Those of group 1; `key` has the history, and the others a few rows each.
+/// The root group's buckets. `key` holds the history, and the others hold a few rows each.
 const BUCKETS: [&str; 10] = [
     "alarm",
     "auth",
@@ -43,7 +44,7 @@ const BUCKETS: [&str; 10] = [
     "meta",
 ];
 
-/// The bucket of a group that corresponds to group 1's `bucket`.
+/// Returns the name of `group`'s bucket that corresponds to the root group's `bucket`.
 pub(super) fn bucket_of(group: GroupId, bucket: &str) -> String {
     if group == GroupId::ROOT { bucket.into() } else { format!("group-{}/{bucket}", group.0) }
 }
@@ -76,7 +77,8 @@ impl Contents {
         meta
     }
 
-    /// The `meta` bucket of a keyspace that is copied from its export, where it was the default one.
+    /// Builds the `meta` bucket of a keyspace that is copied from an export, in which it was the
+    /// default keyspace.
     fn exported_meta(&self, group: GroupId, export: &bbolt::Reader) -> Result<Rows, StorageError> {
         let mut meta = self.keyspace_row(group);
         let mut cursor = export.bucket(b"meta")?;
@@ -99,7 +101,7 @@ impl Contents {
         let compacted = view.compact_revision();
         if compacted >= 0 {
             meta.insert(rows::SCHEDULED_COMPACT.to_vec(), rows::revision(compacted));
-            // Otherwise a server that starts on it removes first what this one has not yet.
+            // Without this row, a server started on the snapshot first finishes the compaction.
             if !view.compaction_pending() {
                 meta.insert(rows::FINISHED_COMPACT.to_vec(), rows::revision(compacted));
             }
@@ -108,16 +110,16 @@ impl Contents {
     }
 }
 
-/// What `Entries::next` has come to.
+/// The result of `Entries::next`.
 #[derive(Debug)]
 pub(super) enum Next {
     Entry(Value),
-    /// The bucket of `Entries::bucket` is complete.
+    /// The current bucket has no more entries. Call `Entries::end_bucket` to move on.
     BucketEnd,
     End,
 }
 
-/// An entry's value, which only who writes it needs to have.
+/// An entry's value. A version is encoded only when it is written, not when it is measured.
 #[derive(Debug)]
 pub(super) enum Value {
     Row(Bytes),
@@ -132,7 +134,7 @@ impl Value {
         }
     }
 
-    /// Appends it.
+    /// Appends the encoded value to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         match self {
             Value::Row(bytes) => out.extend_from_slice(bytes),
@@ -141,11 +143,11 @@ impl Value {
     }
 }
 
-/// Goes through all buckets in the order of their names.
+/// Iterates over the entries of all buckets, with the buckets in name order.
 #[derive(Debug)]
 pub(super) struct Entries {
     image: Arc<Image>,
-    /// Name, origin, which of `BUCKETS`: the last one comes first.
+    /// The remaining buckets in reverse order, each as (full name, origin, name in `BUCKETS`).
     buckets: Vec<(String, Origin, &'static str)>,
     open: Option<Open>,
 }
@@ -202,7 +204,7 @@ impl Entries {
         Entries { image, buckets, open: None }
     }
 
-    /// Replaces `key` by the next entry's.
+    /// Advances to the next entry of the current bucket, and overwrites `key` with its key.
     pub fn next(&mut self, key: &mut Vec<u8>) -> Result<Next, StorageError> {
         let Some((_, origin, bucket)) = self.buckets.last() else { return Ok(Next::End) };
         let open = match &mut self.open {
@@ -224,12 +226,12 @@ impl Entries {
         Ok(value.map_or(Next::BucketEnd, Next::Entry))
     }
 
-    /// The bucket whose entries come next.
+    /// Returns the name of the current bucket, or `None` after the last bucket.
     pub fn name(&self) -> Option<&str> {
         self.buckets.last().map(|(name, ..)| name.as_str())
     }
 
-    /// Goes on to the next bucket. Returns the name of the one that is over.
+    /// Moves on to the next bucket, and returns the name of the finished bucket.
     pub fn end_bucket(&mut self) -> String {
         self.open = None;
         self.buckets.pop().expect("there was a bucket").0
@@ -237,7 +239,7 @@ impl Entries {
 }
 
 impl Contents {
-    /// Of a member that does not run.
+    /// Returns the state of a stopped member, from its applier.
     pub fn of_applier(applier: &Applier) -> Contents {
         let has = |group: &GroupId| {
             *group == GroupId::ROOT || applier.meta(*group).is_some_and(|meta| !meta.is_empty())
@@ -256,7 +258,8 @@ impl Contents {
         }
     }
 
-    /// The default keyspace and the membership of a running member, without the named keyspaces.
+    /// Returns the default keyspace and the membership of a running member, without named
+    /// keyspaces.
     pub fn of_default(node: &NodeHandle) -> Contents {
         assert!(node.is_default(), "the handle is a named keyspace's");
         let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
@@ -270,13 +273,15 @@ impl Contents {
         }
     }
 
-    /// Of a member that runs: of the keyspace that the handle is for, as if it were a cluster of its own;
-    /// of the default one with all others, save those that are being loaded or live on other members. Refused
-    /// while this member lags behind the end of a load, or has one of them folded.
+    /// Returns the state of a running member. For a named keyspace's handle, that is the keyspace
+    /// alone, as if it were a cluster of its own. For the default keyspace's handle, it is all
+    /// keyspaces except those that are being restored or are placed on other members.
+    ///
+    /// Fails if this member has not yet applied the end of a restore, or has evicted a keyspace.
     pub fn of_node(node: &NodeHandle) -> Result<Contents, ApiError> {
         let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
         let view = |of: &NodeHandle| {
-            // In this order: the view of a replica that has ended is empty.
+            // Take the view before checking `has_state`, because a removed replica's view is empty.
             Some(of.view())
                 .filter(|_| of.is_default() || of.has_state())
                 .ok_or(ApiError::KeyspaceElsewhere)
@@ -302,7 +307,7 @@ impl Contents {
         Ok(Contents { groups, listed, members, removed, applied, term })
     }
 
-    /// Of a store whose member is not there.
+    /// Returns the keyspaces of a store file, without any membership.
     pub fn of_store(store: &StoreSource) -> Result<Contents, StorageError> {
         Ok(Contents {
             groups: store.views().collect(),

@@ -1,6 +1,7 @@
-//! The data directory of an etcd server: whose it is, and whether its `snap/db` holds all that it knows.
+//! Inspects an etcd data directory: which member it belongs to, and whether its `snap/db` contains
+//! every change in its WAL.
 //!
-//! etcd's log is only looked through, not replayed. Its records, each in a frame of 8 bytes' length:
+//! etcd's WAL is only scanned, not replayed. Each record is preceded by an 8-byte length field:
 //!
 //! ```text
 //! length (7 bytes, little endian), padding (1)  │  type  CRC-32C over all data so far  data  │  padding
@@ -43,7 +44,7 @@ struct Metadata {
 /// `raftpb.Entry`.
 #[derive(Clone, PartialEq, Message)]
 struct Entry {
-    /// 1 is a change of the membership.
+    /// The entry type. 0 is a normal entry, and 1 is a membership change.
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "3")]
@@ -52,14 +53,15 @@ struct Entry {
     data: Bytes,
 }
 
-/// `raftpb.ConfChange`: its context is the member that is added.
+/// `raftpb.ConfChange`. Its context holds the added member as JSON.
 #[derive(Clone, PartialEq, Message)]
 struct ConfChange {
     #[prost(bytes = "bytes", tag = "4")]
     context: Bytes,
 }
 
-/// `etcdserverpb.Request`, of the v2 API. etcd keeps its members' attributes and its version under `/0/`.
+/// `etcdserverpb.Request`, of the v2 API. etcd stores member attributes and the cluster version
+/// under `/0/`.
 #[derive(Clone, PartialEq, Message)]
 struct Request {
     #[prost(bytes = "bytes", tag = "2")]
@@ -68,7 +70,7 @@ struct Request {
     v2_path: Bytes,
 }
 
-/// The fields of `etcdserverpb.InternalRaftRequest` that change nothing.
+/// The fields of `etcdserverpb.InternalRaftRequest` that hold read-only requests.
 #[derive(Clone, PartialEq, Message)]
 struct ReadRequest {
     #[prost(message, optional, tag = "10")]
@@ -87,17 +89,18 @@ struct ReadRequest {
 
 #[derive(Clone, PartialEq, Message)]
 struct AlarmRequest {
-    /// 0 lists the alarms.
+    /// 0 (GET) only lists the alarms.
     #[prost(int32, tag = "1")]
     action: i32,
 }
 
 impl Entry {
-    /// False only for an entry that is known to change no key, lease, user, alarm or membership. etcd 3.4
-    /// does not record in its database that it has applied these, and writes some at every start.
+    /// Returns false only for an entry that is known to change no key, lease, user, alarm or
+    /// membership. etcd 3.4 writes such entries at every start, and does not record in its database
+    /// that it has applied them.
     fn may_change_state(&self) -> bool {
         if self.kind != 0 {
-            // The first entry adds the first member, who is in the database from the start.
+            // Entry 1 adds the first member, which is in the database from the start.
             return self.index > 1;
         }
         let is_housekeeping = Request::decode(self.data.clone()).is_ok_and(|it| {
@@ -112,37 +115,38 @@ impl Entry {
     }
 }
 
-/// What the log says.
+/// A summary of etcd's WAL.
 #[derive(Debug, Default)]
-struct Log {
+struct WalSummary {
     metadata: Option<Metadata>,
-    /// The newest entry.
+    /// Index of the last entry.
     last: u64,
-    /// The newest entry that may have changed the state.
+    /// Index of the last entry that may have changed the state.
     last_change: u64,
-    /// That it has added.
+    /// The members added by entries in the WAL.
     members: Vec<Member>,
 }
 
-/// What an etcd server's directory says of its member.
+/// The identity and state found in an etcd data directory.
 #[derive(Debug)]
 pub struct EtcdDirectory {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub members: Vec<Member>,
-    /// A restore has made it and no server has run on it: its log adds the members, and that is all. So
-    /// all members of its cluster have the same state.
+    /// Whether the directory was created by a restore and never used: its WAL only adds the
+    /// members. All members of such a cluster have the same state.
     pub is_fresh: bool,
     /// The state that `snap/db` holds.
     pub state: Snapshot,
-    /// The newest entry that the state has; not told by tools up to 3.4.
+    /// The index of the last entry applied to `state`. 0 if not recorded, as by etcd's tools up to
+    /// 3.4.
     pub applied: u64,
-    /// The newest entry of the log that may have changed the state.
+    /// Index of the last WAL entry that may have changed the state.
     pub last: u64,
 }
 
 impl EtcdDirectory {
-    /// `member_dir` is what holds `snap` and `wal`.
+    /// Opens an etcd data directory. `member_dir` is the directory that contains `snap` and `wal`.
     pub fn open(disk: &Arc<dyn Disk>, member_dir: &Path) -> Result<EtcdDirectory, RestoreError> {
         EtcdDirectory::open_with_wal(disk, member_dir, &member_dir.join("wal"))
     }
@@ -157,19 +161,19 @@ impl EtcdDirectory {
         let Source::Snapshot(state) = open(disk, &path)? else {
             return Err(RestoreError::NoSnapshot { path });
         };
-        let Log { metadata, last, last_change, members: added } = read_log(disk, wal_dir)?;
+        let WalSummary { metadata, last, last_change, members: added } = scan_wal(disk, wal_dir)?;
         let metadata = metadata.ok_or(RestoreError::NoSnapshot { path: wal_dir.into() })?;
         let is_fresh = last == added.len() as u64;
         let meta = state.rows("meta")?;
         let index = meta.get(rows::CONSISTENT_INDEX).and_then(|value| value[..].try_into().ok());
         let members = state.rows("members")?.into_values().map(|row| rows::to_member(&row));
         let members: Option<Vec<Member>> = members.collect();
-        let members = members.ok_or_else(|| state.wrong("members", "a member record"))?;
+        let members = members.ok_or_else(|| state.invalid_data("members", "a member record"))?;
         Ok(EtcdDirectory {
             cluster: ClusterId(metadata.cluster),
             node: NodeId(metadata.node),
             is_fresh,
-            // Tools up to 3.4 leave those of the old cluster where they were.
+            // etcd's restore tools up to 3.4 leave the old cluster's members in the database.
             members: if is_fresh { added } else { members },
             state,
             applied: index.map_or(0, u64::from_be_bytes),
@@ -177,8 +181,8 @@ impl EtcdDirectory {
         })
     }
 
-    /// The paths of etcd's WAL segments in `dir`, oldest first. They are named `SEQUENCE-INDEX.wal`,
-    /// which no file of Quorate's is.
+    /// Returns the paths of etcd's WAL segments in `dir`, oldest first. They are named
+    /// `SEQUENCE-INDEX.wal`, a pattern that Quorate's files never match.
     pub fn wal_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
         let is_number = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
         let is_segment = |name: &String| {
@@ -190,8 +194,8 @@ impl EtcdDirectory {
     }
 }
 
-fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
-    let (mut log, mut crc) = (Log::default(), 0);
+fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummary, RestoreError> {
+    let (mut log, mut crc) = (WalSummary::default(), 0);
     for path in EtcdDirectory::wal_files(&**disk, wal_dir)? {
         let file = disk.open(&path, OpenMode::Read)?;
         let mut bytes = vec![0; file.len()? as usize];
@@ -202,7 +206,7 @@ fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
             let damaged =
                 || StorageError::corrupt(&path, at as u64, "a WAL record", "invalid data");
             let length = u64::from_le_bytes(*head);
-            // The top byte says how much padding there is, if it has its highest bit.
+            // If the highest bit is set, the top byte holds the padding length.
             let padding = if length >> 63 == 1 { ((length >> 56) & 7) as usize } else { 0 };
             let start = at + 8;
             let end =
@@ -210,7 +214,7 @@ fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
             let end = end.filter(|end| *end <= bytes.len()).ok_or_else(damaged)?;
             let record = Record::decode(bytes.slice(start..end)).map_err(|_| damaged())?;
             if record.kind == CRC {
-                // A file begins with the sum of those before it.
+                // Each segment starts with the running CRC of the segments before it.
                 crc = record.crc;
             } else {
                 crc = crc32c::crc32c_append(crc, &record.data);
@@ -225,7 +229,7 @@ fn read_log(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<Log, RestoreError> {
                     log.last = entry.index;
                     log.last_change = match entry.may_change_state() {
                         true => entry.index,
-                        // It may replace entries of an earlier term.
+                        // This entry may overwrite entries from an earlier term.
                         false => log.last_change.min(entry.index.saturating_sub(1)),
                     };
                     if entry.kind == 1 {

@@ -14,7 +14,8 @@ use crate::types::{GroupId, KeyspaceInfo};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The input of `SnapshotWriter::of_image`. Each keyspace is of one moment of its own.
+/// The input of `SnapshotWriter::of_image`. Each keyspace is consistent in itself, but different
+/// keyspaces may be from different moments.
 #[derive(Debug)]
 pub struct Image {
     pub(super) contents: Contents,
@@ -39,8 +40,8 @@ impl Image {
         }
     }
 
-    /// Records the time at which the state was current. Exports go without, so that the same state
-    /// gives the same file and an interrupted `keyspace clone` can resume.
+    /// Records the time at which the state was current. Exports omit the time, so that the same
+    /// state gives the same file and an interrupted `keyspace clone` can resume.
     pub fn set_time(&mut self, unix_ms: u64) {
         self.unix_ms = Some(unix_ms);
     }
@@ -66,7 +67,8 @@ impl Image {
         self.record(GroupId::ROOT, &Listed { keyspace, ..Listed::default() }, coverage);
     }
 
-    /// Adds a named keyspace from a local replica, which a quorum may have confirmed as current.
+    /// Adds a named keyspace from a local replica. `confirmed` says whether a quorum confirmed that
+    /// the view is current.
     pub fn add_view(
         &mut self,
         group: GroupId,
@@ -103,7 +105,8 @@ impl Image {
         self.manifest.missing()
     }
 
-    /// One keyspace of a store file, as an export. `None` unless the store has all of it.
+    /// Builds an export of one keyspace of a store file. Returns `None` unless the store holds the
+    /// complete keyspace.
     pub fn export_from_store(store: &StoreSource, group: GroupId) -> Option<Image> {
         let mut contents = Contents::of_store(store).ok()?;
         contents.groups = vec![(GroupId::ROOT, store.view(group)?)];
@@ -116,14 +119,14 @@ impl Image {
         Some(image)
     }
 
-    /// The newest state of each keyspace among the stores of one cluster's members, and for each keyspace
-    /// the index of the store that it was taken from. The store with the newest default keyspace decides
-    /// which keyspaces exist, and their settings.
+    /// Builds an image from the newest state of each keyspace among the stores of one cluster's
+    /// members. Also returns, for each keyspace, the index of the store that it was taken from. The
+    /// store with the newest default keyspace determines which keyspaces exist, and their settings.
     pub fn newest_of(
         stores: &[StoreSource],
     ) -> Result<(Image, BTreeMap<GroupId, usize>), RestoreError> {
         let newest = |group, is_eligible: &dyn Fn(&StoreSource) -> bool| {
-            // Reversed, so that the first of equals wins.
+            // Reversed, so that the first store wins a tie.
             let eligible = stores.iter().enumerate().rev().filter(|(_, store)| is_eligible(store));
             eligible.max_by_key(|(_, store)| store.log_position(group))
         };

@@ -26,10 +26,10 @@ const TIME_MAGIC: [u8; 8] = *b"quo-time";
 
 #[derive(Clone, PartialEq, Message)]
 struct Row {
-    /// As `codec::keyspace` encodes it.
+    /// The keyspace's name and settings, encoded by `codec::keyspace`.
     #[prost(bytes = "bytes", tag = "1")]
     keyspace: Bytes,
-    /// 0 for a keyspace that is on every member.
+    /// The replication factor, or 0 for a keyspace that is on every member.
     #[prost(uint64, tag = "2")]
     replicas: u64,
     #[prost(bool, tag = "3")]
@@ -44,7 +44,7 @@ pub(super) enum Coverage {
     Complete,
     /// One replica's state, which no quorum confirmed as current.
     Unconfirmed,
-    /// Nothing, for this reason.
+    /// The snapshot lacks the keyspace, for the given reason.
     Missing(String),
 }
 
@@ -81,7 +81,8 @@ impl Manifest {
         self.0.iter().map(row).collect()
     }
 
-    /// Without that of an exported keyspace, which a restore makes the default one.
+    /// Returns the replication factors of the placed keyspaces. An export's own keyspace is
+    /// omitted, because a restore makes it the default keyspace.
     pub fn replicas(&self) -> BTreeMap<GroupId, u64> {
         let named = self.0.iter().filter(|(group, _)| **group != GroupId::ROOT);
         named.filter_map(|(group, entry)| Some((*group, entry.replicas?))).collect()
@@ -125,13 +126,14 @@ fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
 impl Snapshot {
     pub(super) fn manifest(&self) -> Result<Manifest, RestoreError> {
         let entries = self.rows(BUCKET)?.into_iter().map(|(key, value)| {
-            decode(&key, value).ok_or_else(|| self.wrong(BUCKET, "keyspace metadata"))
+            decode(&key, value).ok_or_else(|| self.invalid_data(BUCKET, "keyspace metadata"))
         });
         entries.collect::<Result<_, _>>().map(Manifest)
     }
 }
 
-/// The first bytes of a snapshot, at least one page, with the time recorded in them.
+/// Returns a copy of `head` with the time recorded in it. `head` is the start of a snapshot, at
+/// least one page long.
 pub(super) fn with_timestamp(head: &[u8], unix_ms: u64) -> Bytes {
     let mut head = head.to_vec();
     let stamp = [TIME_MAGIC, unix_ms.to_be_bytes()].concat();
@@ -139,7 +141,7 @@ pub(super) fn with_timestamp(head: &[u8], unix_ms: u64) -> Bytes {
     head.into()
 }
 
-/// The recorded time of a snapshot, or else the file's modification time.
+/// Returns the time recorded in a snapshot, or else the file's modification time.
 pub(super) fn timestamp_of(file: &dyn File) -> Option<Timestamp> {
     let mut stamp = [[0; 8]; 2];
     file.read_exact_at(stamp.as_flattened_mut(), TIME_OFFSET as u64).ok()?;

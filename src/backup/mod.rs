@@ -1,30 +1,30 @@
-//! Backups: a member's state as a file that etcd's tools and servers take, and back.
+//! Backups: writes and restores snapshot files that are compatible with etcd's tools and servers.
 //!
 //! ```text
 //! KeyspaceView ─► Entries ─► SnapshotWriter ─► bytes ─► Maintenance.Snapshot, a file
 //!                               bbolt                        │
-//! node::restore ◄─ Import ◄─ SnapshotSource ◄────────────────┘  or etcd's own
+//! node::restore ◄─ Import ◄─ Snapshot ◄──────────────────────┘  or a snapshot from etcd
 //! ```
 //!
-//! A snapshot is a bbolt file with etcd's buckets, and after it the SHA-256 of all of it:
+//! A snapshot is a bbolt file with etcd's buckets, followed by the SHA-256 of that file:
 //!
 //! | bucket | key | value |
 //! |---|---|---|
-//! | `key` | revision | `mvccpb.KeyValue`: `mvcc::HistoryRead` has both |
+//! | `key` | revision | `mvccpb.KeyValue`; `mvcc::HistoryRead` encodes key and value |
 //! | `lease` | id (8, big endian) | `leasepb.Lease` |
 //! | `auth`, `authUsers`, `authRoles` | setting, user, role | number, `authpb.User`, `authpb.Role` |
-//! | `alarm` | `AlarmMember` | nothing |
+//! | `alarm` | `AlarmMember` | empty |
 //! | `members`, `members_removed` | id in hexadecimal | the member as JSON; `removed` |
 //! | `meta` | `consistent_index`, `term`, `confState`, `scheduledCompactRev`, `finishedCompactRev` | |
 //!
-//! A continuous backup is a snapshot and what happened after it (`changes`).
+//! A continuous backup is a snapshot plus the changes after it (`changes`).
 //!
-//! Further groups have buckets of their own with the same content, `group-<id>/key` and so on: etcd's
-//! tools count them and its servers leave them alone. The bucket `quorate_keyspaces` (`manifest`) has the
-//! replica counts and names the keyspaces that the file lacks.
+//! Each named keyspace has its own set of these buckets, called `group-<id>/key` and so on. etcd's
+//! tools include them in their counts, and its servers ignore them. The bucket `quorate_keyspaces`
+//! (`manifest`) holds the replication factors and lists the keyspaces that the file lacks.
 //!
-//! `storageVersion` and `clusterVersion` are left out: a server of any release from 3.4 on then takes the
-//! file for its own and says so in it.
+//! `storageVersion` and `clusterVersion` are omitted, so that any etcd server from 3.4 on accepts
+//! the file and records its own version in it.
 
 mod changes;
 mod contents;

@@ -1,5 +1,5 @@
-//! One keyspace of a snapshot, cut into the pieces that fill a new one in a cluster that runs (`mvcc::load`).
-//! Alarms stay behind: they were about other members.
+//! Splits one keyspace of a snapshot into the chunks that restore it into a running cluster
+//! (`mvcc::load`). Alarms are not restored, because they refer to the old cluster's members.
 
 use super::contents::bucket_of;
 use super::reader::{Snapshot, damaged};
@@ -9,21 +9,22 @@ use crate::types::load::{End, Piece, Version};
 use crate::types::{GroupId, LeaseId};
 use std::collections::BTreeMap;
 
-/// Enough that syncs do not matter, and little enough that other keyspaces hardly wait for it to be applied.
-/// A larger version is a piece by itself.
-const PIECE_BYTES: usize = 128 << 10;
-const PIECE_LEASES: usize = 2_000;
-/// For a lease that had keys at an earlier revision and has ended since: how long it was granted for is not kept.
+/// Target size of a chunk: large enough to amortize the WAL sync, and small enough that applying it
+/// barely delays other keyspaces. A larger version gets a chunk of its own.
+const CHUNK_BYTES: usize = 128 << 10;
+const CHUNK_LEASES: usize = 2_000;
+/// TTL for a lease that had keys at an earlier revision but ended before the snapshot, which
+/// therefore does not record its TTL.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
 pub struct Pieces<'a> {
     snapshot: &'a Snapshot,
     bucket: String,
     cursor: bbolt::Cursor,
-    /// The last revision that is wanted, unless all are.
+    /// The last revision to include, or `None` for all.
     until: Option<i64>,
     newest: i64,
-    /// What comes next, in this order.
+    /// The data still to be emitted, in order: versions (this is the next), `leases`, then `end`.
     version: Option<Version>,
     leases: BTreeMap<LeaseId, i64>,
     end: Option<End>,
@@ -31,7 +32,8 @@ pub struct Pieces<'a> {
 }
 
 impl Snapshot {
-    /// The group's history up to `until`, with its leases and users as they were when the snapshot was taken.
+    /// Returns the chunks of `group`'s history up to revision `until`. Leases and users are
+    /// included as they were when the snapshot was taken.
     pub fn pieces(
         &self,
         group: GroupId,
@@ -65,25 +67,25 @@ impl Snapshot {
 }
 
 impl Pieces<'_> {
-    /// `None` after the one with the end.
+    /// Returns the next chunk, or `None` after the final chunk.
     pub fn next_piece(&mut self) -> Result<Option<Piece>, RestoreError> {
         if self.end.is_none() {
             return Ok(None);
         }
-        let (mut piece, mut bytes) = (Piece { number: self.number, ..Piece::default() }, 0);
+        let (mut chunk, mut bytes) = (Piece { number: self.number, ..Piece::default() }, 0);
         self.number += 1;
         while let Some(version) =
-            self.version.take_if(|next| bytes == 0 || bytes + next.cost_bytes() <= PIECE_BYTES)
+            self.version.take_if(|next| bytes == 0 || bytes + next.cost_bytes() <= CHUNK_BYTES)
         {
             bytes += version.cost_bytes();
-            piece.versions.push(version);
+            chunk.versions.push(version);
             self.read_version()?;
         }
-        if piece.versions.is_empty() {
-            piece.leases.extend(std::iter::from_fn(|| self.leases.pop_first()).take(PIECE_LEASES));
-            piece.end = self.end.take_if(|_| piece.leases.is_empty());
+        if chunk.versions.is_empty() {
+            chunk.leases.extend(std::iter::from_fn(|| self.leases.pop_first()).take(CHUNK_LEASES));
+            chunk.end = self.end.take_if(|_| chunk.leases.is_empty());
         }
-        Ok(Some(piece))
+        Ok(Some(chunk))
     }
 
     fn read_version(&mut self) -> Result<(), RestoreError> {

@@ -1,4 +1,4 @@
-//! Files that a cluster can be restored from: told apart, checked, read.
+//! Identifies, verifies and reads the files that a cluster can be restored from.
 
 use super::changes::Changes;
 use super::contents::{Contents, bucket_of};
@@ -24,31 +24,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A file with a sum after it is so much longer than a multiple of this.
+/// A file has a trailing SHA-256 if its length is a multiple of this size plus 32 bytes.
 const SECTOR_BYTES: u64 = 512;
-/// Bytes read at once for the sum.
+/// Size of each read when computing the checksum.
 const READ_BYTES: usize = 1 << 20;
 
-/// A snapshot of etcd's or Quorate's, or a copy of an etcd server's `member/snap/db`.
+/// A snapshot from etcd or Quorate, or a copy of an etcd server's `member/snap/db`.
 #[derive(Debug)]
 pub struct Snapshot {
     pub(super) reader: bbolt::Reader,
     pub(super) file: Arc<dyn File>,
     sum: Sum,
-    /// etcd's WAL beside its database file. It is not replayed.
+    /// The directory of etcd's WAL, if one is next to the database file. It is not replayed.
     etcd_wal: Option<PathBuf>,
 }
 
-/// The sum of a file, to compare it with, on whatever thread.
+/// A handle for verifying a snapshot's trailing SHA-256, which can be sent to another thread.
 #[derive(Clone, Debug)]
 pub struct Sum {
     file: Arc<dyn File>,
-    /// Without the sum.
+    /// Length of the file without the checksum.
     bytes: u64,
-    is_there: bool,
+    is_present: bool,
 }
 
-/// What a file turned out to be.
+/// An opened backup file of either supported kind.
 #[derive(Debug)]
 pub enum Source {
     Snapshot(Snapshot),
@@ -56,12 +56,12 @@ pub enum Source {
     Store(StoreSource),
 }
 
-/// Opens whatever the file is. A store file yields its last checkpoint; see `open_with`.
+/// Opens a snapshot or a store file. A store file yields its last checkpoint; see `open_with`.
 pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<Source, RestoreError> {
     open_with(disk, path, &WalSource::Ignore)
 }
 
-/// Opens whatever the file is, and replays a WAL onto a store file. No file is changed.
+/// Opens a snapshot or a store file, and replays `wal` on top of a store file. No file is changed.
 pub fn open_with(
     disk: &Arc<dyn Disk>,
     path: &Path,
@@ -88,7 +88,7 @@ pub fn open_with(
         )));
     }
     let mut snapshot = open_snapshot(file)?;
-    if *wal == WalSource::Beside && !snapshot.sum.is_there {
+    if *wal == WalSource::Beside && !snapshot.sum.is_present {
         let dir = path.parent().and_then(Path::parent).map(|member| member.join("wal"));
         let has_wal =
             |dir: &Path| EtcdDirectory::wal_files(&**disk, dir).is_ok_and(|it| !it.is_empty());
@@ -107,7 +107,7 @@ pub(super) fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreErro
         StorageError::Corrupt { offset: 0, .. } => RestoreError::NoSnapshot { path: path.into() },
         error => damaged(error),
     })?;
-    let sum = Sum { file: file.clone(), bytes, is_there: has_sum };
+    let sum = Sum { file: file.clone(), bytes, is_present: has_sum };
     let snapshot = Snapshot { reader, file, sum, etcd_wal: None };
     if !snapshot.reader.buckets().map_err(damaged)?.iter().any(|name| name == "key") {
         return Err(RestoreError::NoSnapshot { path: path.into() });
@@ -134,7 +134,8 @@ impl Source {
         }
     }
 
-    /// The file's sum. A store has sums in all its pages, which `open` has compared.
+    /// Returns a snapshot's checksum, or `None` for a store file, whose page checksums `open` has
+    /// already verified.
     pub fn sum(&self) -> Option<Sum> {
         match self {
             Source::Snapshot(snapshot) => Some(snapshot.sum.clone()),
@@ -142,7 +143,7 @@ impl Source {
         }
     }
 
-    /// Compares the file with its sum.
+    /// Verifies a snapshot's checksum. Always succeeds for a store file.
     pub fn check_sum(&self) -> Result<(), RestoreError> {
         self.sum().map_or(Ok(()), |sum| sum.check())
     }
@@ -185,9 +186,9 @@ impl RestoreSource for Source {
 }
 
 impl Sum {
-    /// As the file's end has it.
+    /// Returns the checksum stored at the end of the file, without verifying it.
     pub fn stated(&self) -> Result<[u8; SHA256_OUTPUT_LEN], RestoreError> {
-        if !self.is_there {
+        if !self.is_present {
             return Err(RestoreError::NoSum { path: self.file.path().to_path_buf() });
         }
         let mut stated = [0; SHA256_OUTPUT_LEN];
@@ -220,8 +221,8 @@ impl Snapshot {
         &self.sum
     }
 
-    /// An error of this file.
-    pub(super) fn wrong(&self, bucket: &str, expected: &str) -> RestoreError {
+    /// Builds the error for invalid data in `bucket`.
+    pub(super) fn invalid_data(&self, bucket: &str, expected: &str) -> RestoreError {
         RestoreError::SourceDamaged {
             file: self.file.path().display().to_string(),
             offset: 0,
@@ -238,7 +239,7 @@ impl Snapshot {
         Ok(rows)
     }
 
-    /// Every group that has a history here, ascending.
+    /// Returns the IDs of all groups that have a history in this snapshot, in ascending order.
     pub(super) fn groups(&self) -> Result<Vec<GroupId>, RestoreError> {
         let mut groups = vec![GroupId::ROOT];
         for name in self.reader.buckets().map_err(damaged)? {
@@ -250,21 +251,21 @@ impl Snapshot {
         Ok(groups)
     }
 
-    /// A revision that is told in `meta`; −1 if it is not.
+    /// Returns the revision stored under `name` in the `meta` bucket, or −1 if there is none.
     fn compacted(&self, meta: &BTreeMap<Bytes, Bytes>, name: &[u8]) -> Result<i64, RestoreError> {
         let Some(value) = meta.get(name) else { return Ok(-1) };
-        let revision = rows::to_revision(value).ok_or_else(|| self.wrong("meta", "a revision"))?;
+        let revision = rows::to_revision(value).ok_or_else(|| self.invalid_data("meta", "a revision"))?;
         Ok(revision.0)
     }
 
-    /// The newest revision.
+    /// Returns the latest revision in the default keyspace's history.
     pub fn revision(&self) -> Result<i64, RestoreError> {
         let last = self.reader.last(b"key").map_err(damaged)?;
         let revision = last.and_then(|(key, _)| rows::to_revision(&key));
         Ok(revision.map_or(1, |(main, ..)| main))
     }
 
-    /// The compact revision, and whether the history still has what it is to remove.
+    /// Returns the compact revision, and whether that compaction still has versions to remove.
     pub(super) fn compaction(&self, group: GroupId) -> Result<(i64, bool), RestoreError> {
         let meta = self.rows(&bucket_of(group, "meta"))?;
         let finished = self.compacted(&meta, rows::FINISHED_COMPACT)?;
@@ -276,15 +277,16 @@ impl Snapshot {
         let rows = |name: &str| self.rows(&bucket_of(group, name));
         let values = |name: &str| rows(name).map(|rows| rows.into_values().collect());
         let auth = rows::to_auth(&rows("auth")?, values("authUsers")?, values("authRoles")?);
-        auth.ok_or_else(|| self.wrong("auth", "users and roles"))
+        auth.ok_or_else(|| self.invalid_data("auth", "users and roles"))
     }
 
     pub(super) fn leases(&self, group: GroupId) -> Result<Vec<LeaseInfo>, RestoreError> {
-        let lease = |row| rows::to_lease(row).ok_or_else(|| self.wrong("lease", "a lease"));
+        let lease = |row| rows::to_lease(row).ok_or_else(|| self.invalid_data("lease", "a lease"));
         self.rows(&bucket_of(group, "lease"))?.into_values().map(lease).collect()
     }
 
-    /// With what happened `after`, which is group 1's.
+    /// Imports `group` into `store`, followed by the later changes in `after`. Only the root group
+    /// can have later changes.
     fn import(
         &self,
         group: GroupId,
@@ -296,7 +298,7 @@ impl Snapshot {
         let mut import = Import::new(store, group, compact_revision);
         // Before 3.4.34 and 3.5.16, etcd's compaction also removed the newest version if it was a tombstone.
         let mut revision = self.history(&bucket("key"), &mut import)?.max(compact_revision);
-        let (mut heard_of, mut alive) = (Vec::new(), None);
+        let (mut new_leases, mut alive) = (Vec::new(), None);
         for changes in after {
             let changes = changes?;
             for change in changes.changes {
@@ -304,19 +306,19 @@ impl Snapshot {
                     continue;
                 }
                 if change.revision != revision + 1 {
-                    return Err(self.wrong("key", "consecutive revisions after the snapshot"));
+                    return Err(self.invalid_data("key", "consecutive revisions after the snapshot"));
                 }
                 for (key, value) in change.versions {
                     import.push(&(&self.version("key", &key, value)?).into())?;
                 }
                 revision = change.revision;
             }
-            heard_of.extend(changes.leases);
+            new_leases.extend(changes.leases);
             alive = Some(changes.alive);
         }
         let mut leases = self.leases(group)?;
         let mut known: BTreeSet<LeaseId> = leases.iter().map(|lease| lease.id).collect();
-        for (id, ttl_seconds) in heard_of {
+        for (id, ttl_seconds) in new_leases {
             if known.insert(id) {
                 leases.push(LeaseInfo { id, ttl_seconds, ..LeaseInfo::default() });
             }
@@ -334,7 +336,7 @@ impl Snapshot {
         Ok(import.finish(state)?)
     }
 
-    /// Returns the newest revision.
+    /// Adds all versions in `bucket` to `import`, and returns the latest revision.
     fn history(&self, bucket: &str, import: &mut Import) -> Result<i64, RestoreError> {
         let mut cursor = self.reader.bucket(bucket.as_bytes()).map_err(damaged)?;
         let mut newest = 1;
@@ -346,7 +348,7 @@ impl Snapshot {
         Ok(newest)
     }
 
-    /// A version as the file has it.
+    /// Decodes and validates one entry of a `key` bucket.
     pub(super) fn version(
         &self,
         bucket: &str,
@@ -355,14 +357,15 @@ impl Snapshot {
     ) -> Result<Version, RestoreError> {
         let found = rows::to_revision(key).zip(KeyValueRow::decode(value).ok());
         let Some(((main, sub, is_tombstone), row)) = found else {
-            return Err(self.wrong(bucket, "a key-value record"));
+            return Err(self.invalid_data(bucket, "a key-value record"));
         };
-        // Revisions that a restore has skipped end in a version of no key, which has nothing else.
-        let is_sound = is_tombstone
+        // A version with an empty key marks revisions skipped by a restore, and has no other
+        // fields.
+        let is_valid = is_tombstone
             || row.key.is_empty()
             || row.version >= 1 && (1..=main).contains(&row.create_revision);
-        if !is_sound {
-            return Err(self.wrong(bucket, "a valid version and create revision"));
+        if !is_valid {
+            return Err(self.invalid_data(bucket, "a valid version and create revision"));
         }
         Ok(Version {
             revision: Revision::new(main, sub),
@@ -387,7 +390,7 @@ impl RestoreSource for Snapshot {
             let bucket = bucket_of(group, "meta");
             if let Some(row) = self.rows(&bucket)?.get(rows::KEYSPACE) {
                 let info = decode_keyspace(&mut Reader::new(row));
-                listed.insert(group, info.map_err(|error| self.wrong(&bucket, error.what))?);
+                listed.insert(group, info.map_err(|error| self.invalid_data(&bucket, error.what))?);
             }
         }
         Ok(listed)
@@ -416,9 +419,10 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
-        // etcd records its cluster version. This release records the time, or in an export a manifest.
+        // Detect an earlier release's snapshot: etcd records its cluster version, and this release
+        // records the time or, in an export, a manifest.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
-        if self.sum.is_there && !has_time && manifest.is_empty() && self.rows("cluster")?.is_empty()
+        if self.sum.is_present && !has_time && manifest.is_empty() && self.rows("cluster")?.is_empty()
         {
             warnings.push(
                 "this snapshot is from an earlier release of Quorate, whose snapshots left out \
@@ -431,11 +435,11 @@ impl RestoreSource for Snapshot {
     }
 }
 
-/// What happened after a snapshot, each piece made when it is its turn: all of it may be many times what
-/// fits in memory.
+/// The batches of changes after a snapshot. They are read lazily, because together they may be far
+/// larger than memory.
 pub type After<'a> = Box<dyn Iterator<Item = Result<Changes, RestoreError>> + 'a>;
 
-/// A snapshot and what happened after it: the state at the last of those revisions.
+/// A snapshot plus later changes, which restores to the revision of the last change.
 pub struct Series<'a> {
     pub base: Snapshot,
     pub after: After<'a>,

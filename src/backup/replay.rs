@@ -15,15 +15,15 @@ use crate::types::{GroupId, LeaseId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-const PIECE_BYTES: usize = 128 << 10;
-const PIECE_LEASES: usize = 2_000;
+const CHUNK_BYTES: usize = 128 << 10;
+const CHUNK_LEASES: usize = 2_000;
 /// TTL of a lease that keys are attached to, but whose own TTL was never recorded.
 const UNKNOWN_LEASE_SECONDS: i64 = 60;
 
 /// Versions of keys in revision order, read one at a time.
 pub type Versions = Box<dyn Iterator<Item = Result<Version, RestoreError>> + Send>;
 
-/// What a snapshot says about one keyspace, apart from its keys.
+/// The state of one keyspace in a snapshot, apart from its keys.
 #[derive(Clone, Debug)]
 pub struct KeyspaceMeta {
     pub revision: i64,
@@ -47,7 +47,7 @@ impl Snapshot {
         })
     }
 
-    /// The last version in the keyspace's history.
+    /// Returns the last version in the history of `group`.
     pub fn newest_version(&self, group: GroupId) -> Result<Option<Version>, RestoreError> {
         let bucket = bucket_of(group, "key");
         let last = self.reader.last(bucket.as_bytes()).map_err(damaged)?;
@@ -60,19 +60,19 @@ pub struct Replay {
     bucket: String,
     cursor: Option<bbolt::Cursor>,
     later: Versions,
-    /// The state to arrive at.
+    /// The keyspace's state at the revision being restored.
     target: KeyspaceMeta,
-    /// The newest revision that was read.
+    /// The latest revision read so far.
     revision: i64,
-    /// Live keys whose lease is not among the target's.
+    /// Live keys whose lease is missing from `target.leases`.
     orphans: BTreeMap<Bytes, LeaseId>,
-    pieces: u64,
+    chunks: u64,
     is_finished: bool,
 }
 
 impl Replay {
-    /// The history of `group` in the snapshot, followed by `later`, which must hold every revision after the
-    /// snapshot's up to `target.revision`.
+    /// Starts a replay of `group`'s history in the snapshot, followed by `later`. `later` must hold
+    /// every revision after the snapshot's, up to `target.revision`.
     pub fn new(
         snapshot: Snapshot,
         group: GroupId,
@@ -83,7 +83,7 @@ impl Replay {
         target.compact_revision = target.compact_revision.max(base.compact_revision);
         if target.compact_revision > target.revision || base.revision > target.revision {
             return Err(
-                snapshot.wrong("meta", "a snapshot revision no later than the revision to restore")
+                snapshot.invalid_data("meta", "a snapshot revision no later than the revision to restore")
             );
         }
         let bucket = bucket_of(group, "key");
@@ -95,7 +95,7 @@ impl Replay {
             target,
             revision: base.revision,
             orphans: BTreeMap::new(),
-            pieces: 0,
+            chunks: 0,
             is_finished: false,
         })
     }
@@ -140,8 +140,8 @@ impl Replay {
         Ok(version)
     }
 
-    /// Builds the keyspace in the trees of `group`, which must be empty. Alarms are not restored: they were
-    /// about other members.
+    /// Builds the keyspace in the trees of `group`, which must be empty. Alarms are not restored,
+    /// because they refer to the old cluster's members.
     pub fn import(mut self, store: &Store, group: GroupId) -> Result<Keyspace, RestoreError> {
         let mut import = Import::new(store, group, self.target.compact_revision);
         while let Some(version) = self.next_version()? {
@@ -158,29 +158,29 @@ impl Replay {
         })?)
     }
 
-    /// The next chunk for `Keyspaces.Load`, or `None` after the last.
+    /// Returns the next chunk for `Keyspaces.Load`, or `None` after the final chunk.
     pub fn next_piece(&mut self, skip_revisions: i64) -> Result<Option<Piece>, RestoreError> {
         if self.is_finished {
             return Ok(None);
         }
-        let (mut piece, mut bytes) = (Piece { number: self.pieces, ..Piece::default() }, 0);
-        self.pieces += 1;
-        while bytes < PIECE_BYTES
+        let (mut chunk, mut bytes) = (Piece { number: self.chunks, ..Piece::default() }, 0);
+        self.chunks += 1;
+        while bytes < CHUNK_BYTES
             && let Some(version) = self.next_version()?
         {
             bytes += version.cost_bytes();
-            piece.versions.push(version);
+            chunk.versions.push(version);
         }
-        if piece.versions.is_empty() {
+        if chunk.versions.is_empty() {
             let leases = std::iter::from_fn(|| self.target.leases.pop_first());
-            piece.leases.extend(leases.take(PIECE_LEASES));
-            self.is_finished = piece.leases.is_empty();
+            chunk.leases.extend(leases.take(CHUNK_LEASES));
+            self.is_finished = chunk.leases.is_empty();
         }
         if self.is_finished {
             let KeyspaceMeta { compact_revision, users, .. } = &self.target;
             let (compact_revision, users) = (*compact_revision, users.rows());
-            piece.end = Some(End { compact_revision, skip_revisions, users });
+            chunk.end = Some(End { compact_revision, skip_revisions, users });
         }
-        Ok(Some(piece))
+        Ok(Some(chunk))
     }
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// Starts `Sum::check` on another thread and returns a function that waits for its result.
 pub type BackgroundHash = fn(Sum) -> Box<dyn FnOnce() -> Result<(), RestoreError>>;
 
-/// How `restore_file` treats its file.
+/// Options for `restore_file`.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     /// Accepts a snapshot without a SHA-256 at its end, or with a wrong one.
@@ -27,7 +27,7 @@ pub struct RestoreOptions {
     pub allow_incomplete: bool,
     /// The WAL to replay, if the file is a store.
     pub wal: WalSource,
-    /// Lets the hash be checked during the restore. Without it the hash is checked first.
+    /// If set, the hash is checked concurrently with the restore. Otherwise it is checked first.
     pub background_hash: Option<BackgroundHash>,
 }
 
@@ -46,7 +46,7 @@ pub struct RestoreReport {
     pub replayed: Option<(PathBuf, u64)>,
 }
 
-/// Restores a snapshot of Quorate or etcd, or a store file of either.
+/// Restores a data directory from a Quorate or etcd snapshot, or from either's store file.
 pub fn restore_file(
     disk: &Arc<dyn Disk>,
     path: &Path,
@@ -68,12 +68,13 @@ pub fn restore_file(
     };
     let mut source = Hashed { source, hash };
     let report = restore_source(disk, &mut source, options.allow_incomplete, config);
-    // A wrong hash explains whatever else went wrong.
+    // Report a hash mismatch first, because it explains any other error.
     source.wait_for_hash()?;
     Ok(RestoreReport { replayed, ..report? })
 }
 
-/// Restores any source. One that lacks keyspaces is refused unless `allow_incomplete` is set.
+/// Restores a data directory from any source. A source that lacks keyspaces is rejected unless
+/// `allow_incomplete` is set.
 pub fn restore_source(
     disk: &Arc<dyn Disk>,
     source: &mut dyn RestoreSource,
@@ -100,7 +101,7 @@ pub fn restore_source(
         if !had_lock && !is_contended {
             let _ = disk.unlink(&lock);
         }
-        // Children before their parents. A directory that is not empty stays.
+        // Remove children before their parents. A directory that is not empty is kept.
         new_dirs.sort_unstable_by(|a, b| b.cmp(a));
         for dir in new_dirs {
             let _ = disk.remove_dir(dir);

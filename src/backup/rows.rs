@@ -1,4 +1,4 @@
-//! Rows as etcd stores them.
+//! Converts leases, alarms, users, roles and members to and from etcd's bucket rows.
 
 use crate::auth::AuthState;
 use crate::mvcc::LeaseInfo;
@@ -15,7 +15,7 @@ pub(super) const FINISHED_COMPACT: &[u8] = b"finishedCompactRev";
 pub(super) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub(super) const TERM: &[u8] = b"term";
 pub(super) const CONF_STATE: &[u8] = b"confState";
-/// Of a further group: what is agreed on about its keyspace.
+/// Key in a named keyspace's `meta` bucket that holds its name and settings.
 pub(super) const KEYSPACE: &[u8] = b"keyspace";
 const AUTH_ENABLED: &[u8] = b"authEnabled";
 const AUTH_REVISION: &[u8] = b"authRevision";
@@ -176,8 +176,8 @@ pub(super) fn of_roles(auth: &AuthState) -> Rows {
     auth.roles().map(row).collect()
 }
 
-/// `None` for rows that are none of etcd's. Without rows it is the state of a store whose users have
-/// never changed.
+/// Decodes the auth state from the rows of the three auth buckets. Returns `None` if a row is
+/// invalid. Empty buckets give the initial state.
 pub(super) fn to_auth(
     settings: &BTreeMap<Bytes, Bytes>,
     users: Vec<Bytes>,
@@ -202,7 +202,7 @@ pub(super) fn to_auth(
             2 => PermissionKind::ReadWrite,
             _ => return None,
         };
-        // No key is empty, so a range from the empty one begins at the first that there can be.
+        // Keys are never empty, so a range from the empty key starts at the smallest key, "\0".
         let is_from_empty = row.key.is_empty() && !row.end.is_empty();
         let key = if is_from_empty { Bytes::from_static(b"\0") } else { row.key };
         Some(Permission { kind, range: KeyRange::new(key, row.end) })
@@ -220,8 +220,8 @@ pub(super) fn to_auth(
 pub(super) fn of_members(members: &[Member]) -> Rows {
     let row = |member: &Member| {
         let mut row = json!({ "id": member.id.0, "peerURLs": member.peer_urls });
-        let mut set = |name: &str, is_there: bool, value: Value| {
-            if is_there {
+        let mut set = |name: &str, is_present: bool, value: Value| {
+            if is_present {
                 row[name] = value;
             }
         };
@@ -265,21 +265,21 @@ pub(super) fn conf_state(members: &[Member]) -> Vec<u8> {
     state.to_string().into_bytes()
 }
 
-/// A revision as `key` has it.
+/// Encodes a revision as a key of the `key` bucket.
 pub fn revision_key(main: i64, sub: i64, is_tombstone: bool) -> Vec<u8> {
     let end: &[u8] = if is_tombstone { b"t" } else { b"" };
     [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes(), end].concat()
 }
 
-/// The same in `meta`.
+/// Encodes a main revision as a value of the `meta` bucket.
 pub(super) fn revision(main: i64) -> Vec<u8> {
     revision_key(main, 0, false)
 }
 
-/// Main and sub revision, and whether it is a tombstone's.
+/// Decodes a revision key into (main, sub, is tombstone).
 pub(super) fn to_revision(key: &[u8]) -> Option<(i64, i64, bool)> {
     let number = |at: usize| Some(i64::from_be_bytes(key.get(at..at + 8)?.try_into().ok()?));
     let (main, sub) = (number(0)?, number(9)?);
-    let is_sound = key[8] == b'_' && matches!(&key[17..], [] | [b't']) && main >= 0 && sub >= 0;
-    is_sound.then_some((main, sub, key.len() == 18))
+    let is_valid = key[8] == b'_' && matches!(&key[17..], [] | [b't']) && main >= 0 && sub >= 0;
+    is_valid.then_some((main, sub, key.len() == 18))
 }

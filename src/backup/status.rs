@@ -1,4 +1,4 @@
-//! What `snapshot status` says of a backup.
+//! Computes the figures that `snapshot status` reports.
 
 use super::contents::{Contents, Entries, Next};
 use super::image::Image;
@@ -8,8 +8,8 @@ use crate::bbolt;
 use crate::types::StorageError;
 use std::sync::Arc;
 
-/// etcd's figures: a CRC-32C over every bucket's name, keys and values; the newest revision; the number
-/// of entries in all buckets; the length of the file.
+/// The figures of etcd's `snapshot status`: a CRC-32C over every bucket's name, keys and values;
+/// the latest revision; the number of entries in all buckets; and the file's length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     pub hash: u32,
@@ -33,7 +33,7 @@ impl Status {
         }
     }
 
-    /// Of a snapshot, all of which is read.
+    /// Computes the status of a snapshot, which reads the whole file.
     pub fn of_snapshot(snapshot: &Snapshot) -> Result<Status, StorageError> {
         let mut status = Status { total_bytes: snapshot.reader.used_bytes(), ..Status::default() };
         for name in snapshot.reader.buckets()? {
@@ -46,7 +46,7 @@ impl Status {
         Ok(status)
     }
 
-    /// Of the snapshot that would be made of a state.
+    /// Computes the status that a snapshot of `contents` would have, without writing it.
     pub fn of_contents(contents: Contents) -> Result<Status, StorageError> {
         let mut status = Status::default();
         let mut entries = Entries::new(Arc::new(Image::from(contents)));

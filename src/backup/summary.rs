@@ -16,11 +16,11 @@ pub struct KeyspaceSummary {
     /// Name, quota, limits and phase.
     pub info: KeyspaceInfo,
     pub revision: i64,
-    /// `None` for a keyspace that is on every member.
+    /// The replication factor, or `None` for a keyspace that is on every member.
     pub replicas: Option<u64>,
 }
 
-/// Adds the source's names and settings to each group's revision.
+/// Combines each group's revision with its name and settings from `source`.
 pub(super) fn summarize(
     source: &dyn RestoreSource,
     revisions: impl IntoIterator<Item = (GroupId, i64)>,
@@ -38,8 +38,8 @@ pub(super) fn summarize(
 }
 
 impl Snapshot {
-    /// The keyspaces that the file holds, the default one first. An export has a single one: its group is
-    /// the default keyspace's, and its name and settings are those of the exported keyspace.
+    /// Returns the keyspaces in the file, the default keyspace first. An export has a single
+    /// keyspace, with the root group's ID but the name and settings of the exported keyspace.
     pub fn keyspaces(&self) -> Result<Vec<KeyspaceSummary>, RestoreError> {
         let mut revisions = Vec::new();
         for group in self.groups()? {
@@ -56,7 +56,7 @@ impl Snapshot {
 }
 
 impl Source {
-    /// The keyspaces that the file holds, the default one first.
+    /// Returns the keyspaces in the file, the default keyspace first.
     pub fn keyspaces(&self) -> Result<Vec<KeyspaceSummary>, RestoreError> {
         match self {
             Source::Snapshot(snapshot) => snapshot.keyspaces(),

@@ -1,4 +1,4 @@
-//! Backups of members that have lived, and clusters that begin with one.
+//! Tests that take snapshots of populated clusters and restore new clusters from them.
 
 mod stores;
 
@@ -20,7 +20,7 @@ use std::path::Path;
 
 const FILE: &str = "/backup/snapshot";
 
-/// A snapshot of a running member.
+/// Takes a snapshot of a running member.
 fn snapshot(cluster: &Cluster, id: NodeId) -> Vec<u8> {
     let mut writer = SnapshotWriter::new(Contents::of_applier(&cluster.member(id).state.applier));
     let (mut all, mut sum) = (Vec::new(), PieceSum::default());
@@ -48,8 +48,8 @@ fn opened(bytes: &[u8]) -> Result<Source, RestoreError> {
     open(&dyn_disk(&disk), Path::new(FILE))
 }
 
-/// Everything a client could see of a group.
-fn shown(
+/// Returns a group's client-visible state: revision, compact revision, keys, HashKV and leases.
+fn visible_state(
     cluster: &Cluster,
     id: NodeId,
     group: GroupId,
@@ -64,7 +64,7 @@ fn shown(
     (view.revision(), view.compact_revision(), reply.kvs, hash.hash, leases)
 }
 
-fn found_anew(rows: &[Row], disks: Vec<MemDisk>, cluster_id: ClusterId) -> Cluster {
+fn start_restored_cluster(rows: &[Row], disks: Vec<MemDisk>, cluster_id: ClusterId) -> Cluster {
     let mut cluster = Cluster::empty(|config| config.checkpoint.tail_entries = 40);
     for (at, disk) in disks.into_iter().enumerate() {
         cluster.add_on(disk, rows[at].id, cluster_id, Founding::Never, at as u64 + 21);
@@ -75,7 +75,7 @@ fn found_anew(rows: &[Row], disks: Vec<MemDisk>, cluster_id: ClusterId) -> Clust
 #[test]
 fn what_a_file_cannot_vouch_for_is_a_warning() {
     let old = lived();
-    // It has no time, like a snapshot of an earlier release.
+    // This snapshot records no time, like one from an earlier release.
     let bytes = snapshot(&old, old.ids()[0]);
     let warnings = opened(&bytes).unwrap().warnings().unwrap();
     assert!(
@@ -115,12 +115,12 @@ fn a_restored_cluster_goes_on_where_the_state_ends() {
     assert!(restored.iter().all(|other| *other == restored[0]));
     assert_ne!(cluster, founders(3).0, "another id");
     assert_eq!(revisions[0], (GroupId::ROOT, old.view(id, GroupId::ROOT).revision()));
-    let mut new = found_anew(&rows, disks, cluster);
+    let mut new = start_restored_cluster(&rows, disks, cluster);
     new.settle(2);
     for group in group_ids(2) {
         assert_eq!(
-            format!("{:?}", shown(&new, rows[1].id, group)),
-            format!("{:?}", shown(&old, id, group))
+            format!("{:?}", visible_state(&new, rows[1].id, group)),
+            format!("{:?}", visible_state(&old, id, group))
         );
     }
     let before = new.view(rows[0].id, GroupId::ROOT).revision();
@@ -181,7 +181,7 @@ fn a_restore_that_is_cut_short_leaves_nothing_that_counts() {
             return;
         }
     }
-    panic!("a restore of so many operations");
+    panic!("the restore did not finish within 2,000 disk operations");
 }
 
 #[test]
@@ -194,9 +194,10 @@ fn a_snapshot_that_was_damaged_or_cut_is_refused() {
         let at = whole.len() * step / 60;
         let mut flipped = whole.clone();
         flipped[at] ^= 4;
-        assert!(checked(&flipped).is_err(), "a bit at {at} is another");
+        assert!(checked(&flipped).is_err(), "bit flipped at {at}");
         assert!(checked(&whole[..at]).is_err(), "cut at {at}");
-        // Without the sum damage may go unnoticed, as in etcd. It does no harm.
+        // If the checksum is skipped, corruption may go unnoticed, as in etcd. A restore that does
+        // fail must leave no files behind.
         let source = opened(&flipped);
         let disk = MemDisk::new(1);
         let config = restore_config(&new_rows(1), 0, 1);
@@ -257,13 +258,13 @@ fn skipped_revisions_count_as_compacted() {
     let done = restore(&dyn_disk(&disk), &mut source, &config).unwrap();
     let revision = old.view(id, GroupId::ROOT).revision() + 1_000;
     assert_eq!(done.revisions[0], (GroupId::ROOT, revision));
-    let mut new = found_anew(&rows, vec![disk], done.cluster);
+    let mut new = start_restored_cluster(&rows, vec![disk], done.cluster);
     new.settle(2);
     let node = rows[0].id;
     assert_eq!(new.view(node, GroupId::ROOT).compact_revision(), revision);
-    let kept = shown(&new, node, GroupId::ROOT).2;
-    assert_eq!(kept, shown(&old, id, GroupId::ROOT).2, "the keys are as they were");
-    // And once more, from a file that ends in revisions without versions.
+    let kept = visible_state(&new, node, GroupId::ROOT).2;
+    assert_eq!(kept, visible_state(&old, id, GroupId::ROOT).2, "the keys are as they were");
+    // Restore again, from a snapshot whose history ends in skipped revisions.
     let again = opened(&snapshot(&new, node)).unwrap().status().unwrap();
     assert_eq!(again.revision, revision);
     let mut source = opened(&snapshot(&new, node)).unwrap();
@@ -298,7 +299,7 @@ fn a_survivor_gives_everything_that_it_has() {
     source.check_sum().unwrap();
     let done = restore(&dyn_disk(&target), &mut source, &restore_config(&rows, 0, 1)).unwrap();
     assert_eq!(done.revisions[0], (GroupId::ROOT, revision));
-    let mut new = found_anew(&rows, vec![target], done.cluster);
+    let mut new = start_restored_cluster(&rows, vec![target], done.cluster);
     new.settle(2);
     assert_eq!(new.value(rows[0].id, GroupId::ROOT, "last"), Some(Bytes::from_static(b"words")));
 }

@@ -1,4 +1,4 @@
-//! A snapshot's bytes, made from a pinned view as somebody takes them.
+//! Streams a snapshot file from immutable views, producing chunks on demand.
 
 use super::contents::{Contents, Entries, Next};
 use super::image::Image;
@@ -11,22 +11,22 @@ use ring::digest::{Context, SHA256};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Bytes that are handed out at a time.
-const PIECE_BYTES: usize = 128 << 10;
+/// Approximate size of each chunk.
+const CHUNK_BYTES: usize = 128 << 10;
 
-/// What a turn has come to.
+/// The result of advancing a `SnapshotWriter`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// There is more to do first.
+    /// No chunk is ready yet; call again.
     Working,
     /// The next bytes of the file.
     Piece(Bytes),
-    /// There are no more: the sum of all pieces ends the file.
+    /// All chunks have been returned. The caller must append their checksum to complete the file.
     End,
 }
 
-/// The SHA-256 of the pieces so far. Whoever takes them adds them up, while the next is made: a tenth of a
-/// millisecond each, about what sending them takes.
+/// The running SHA-256 of a snapshot's chunks. The consumer computes it while the writer produces
+/// the next chunk. It takes about 0.1 ms per chunk, about as long as sending the chunk.
 pub struct PieceSum(Context);
 
 impl Default for PieceSum {
@@ -36,28 +36,28 @@ impl Default for PieceSum {
 }
 
 impl PieceSum {
-    pub fn add(&mut self, piece: &Bytes) {
-        self.0.update(piece);
+    pub fn add(&mut self, chunk: &Bytes) {
+        self.0.update(chunk);
     }
 
-    /// The file's last bytes.
+    /// Returns the checksum, which forms the last bytes of the file.
     pub fn finish(self) -> Bytes {
         Bytes::copy_from_slice(self.0.finish().as_ref())
     }
 }
 
-/// See `bbolt::Writer`: everything is gone through twice, first to measure. Holds the view and one
-/// piece in memory.
+/// Produces a snapshot file in chunks. It makes two passes over the data, the first to compute the
+/// layout (see `bbolt::Writer`). It holds only the views and one chunk in memory.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     image: Arc<Image>,
-    /// The time to record in the first piece, until that is taken.
+    /// The time to record in the first chunk. `None` once that chunk has been returned.
     unix_ms: Option<u64>,
     entries: Entries,
     writer: bbolt::Writer,
     layout: Option<bbolt::Layout>,
     key: Vec<u8>,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl SnapshotWriter {
@@ -74,26 +74,26 @@ impl SnapshotWriter {
             writer: bbolt::Writer::measure(),
             layout: None,
             key: Vec::new(),
-            is_over: false,
+            is_finished: false,
         }
     }
 
-    /// How long the file will be without its sum; `None` before that is known.
+    /// Returns the file's length without its checksum, or `None` until the first pass is complete.
     pub fn file_bytes(&self) -> Option<u64> {
         self.layout.map(|layout| layout.file_bytes())
     }
 
-    /// Goes on for at most `steps` entries.
+    /// Processes at most `steps` entries, and returns early when a chunk is ready.
     pub fn turn(&mut self, steps: usize) -> Result<Progress, StorageError> {
         for _ in 0..steps {
-            if self.is_over && self.writer.ready_bytes() == 0 {
+            if self.is_finished && self.writer.ready_bytes() == 0 {
                 return Ok(Progress::End);
             }
-            if self.is_over || self.writer.ready_bytes() >= PIECE_BYTES {
-                let piece = self.writer.take();
+            if self.is_finished || self.writer.ready_bytes() >= CHUNK_BYTES {
+                let chunk = self.writer.take();
                 return Ok(Progress::Piece(match self.unix_ms.take() {
-                    Some(unix_ms) => manifest::with_timestamp(&piece, unix_ms),
-                    None => piece,
+                    Some(unix_ms) => manifest::with_timestamp(&chunk, unix_ms),
+                    None => chunk,
                 }));
             }
             match self.entries.next(&mut self.key)? {
@@ -114,11 +114,12 @@ impl SnapshotWriter {
             self.writer = bbolt::Writer::write(layout);
             self.entries = Entries::new(self.image.clone());
         } else {
-            self.is_over = true;
+            self.is_finished = true;
         }
     }
 
-    /// The whole snapshot into a new file, synced, with its name. Returns its length.
+    /// Writes the whole snapshot to a new file, and syncs the file and its directory. Returns the
+    /// file's length.
     pub fn write_file(mut self, disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
         let file = disk.open(path, OpenMode::CreateNew)?;
         let (mut at, mut sum) = (0, PieceSum::default());

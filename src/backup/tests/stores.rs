@@ -1,6 +1,6 @@
-//! Store files and data directories as backups: with their WAL, copied while in use, and merged.
+//! Tests of restores from store files: with their WAL, copied while in use, and merged.
 
-use super::found_anew;
+use super::start_restored_cluster;
 use crate::backup::{
     Image, RestoreOptions, RestoreReport, SnapshotWriter, WalSource, restore_file,
 };
@@ -19,7 +19,7 @@ const DB: &str = "/data/member/snap/db";
 const WAL: &str = "/data/member/wal";
 const TENANT: GroupId = GroupId(2);
 
-/// A cluster of one member in `/new`.
+/// Returns the configuration for restoring a single-member cluster into `/new`.
 fn target() -> RestoreConfig {
     RestoreConfig { data_dir: "/new".into(), ..restore_config(&new_rows(1), 0, 1) }
 }
@@ -47,7 +47,7 @@ fn image(cluster: &mut Cluster, id: NodeId) -> MemDisk {
 fn the_wal_beside_a_store_is_replayed_without_changing_either() {
     let mut old = Cluster::settled(1, 2, |_| {});
     let id = old.ids()[0];
-    // It never ends, so the writes below are in the WAL alone.
+    // This checkpoint never completes, so the writes below are only in the WAL.
     let _checkpoint = old.begin_checkpoint(id);
     for (group, key) in [(GroupId::ROOT, "a"), (GroupId::ROOT, "b"), (TENANT, "c")] {
         old.write(id, group, key, "v").unwrap();
@@ -200,7 +200,7 @@ fn a_store_lacks_the_keyspaces_of_other_members_and_all_stores_together_have_the
         assert_eq!((tenant.replicas, tenant.info.quota_bytes), (Some(1), 5 << 20));
         disk
     });
-    let mut new = found_anew(&rows, disks.collect(), restore_config(&rows, 0, 0).cluster);
+    let mut new = start_restored_cluster(&rows, disks.collect(), restore_config(&rows, 0, 0).cluster);
     let holders = |new: &Cluster| {
         new.member(rows[0].id).core.root().catalogue.placement(TENANT).unwrap().holders.clone()
     };
@@ -214,7 +214,7 @@ fn a_failed_restore_removes_only_what_it_created() {
     let id = old.ids()[0];
     let disk = image(&mut old, id);
     let before = files(&disk, WAL);
-    // The leftover of an interrupted attempt does not make another member's WAL ours.
+    // A file left by an interrupted restore must not let this one overwrite another member's WAL.
     disk.create_dir_all(Path::new("/new/member/snap")).unwrap();
     disk.open(Path::new("/new/member/snap/db.restoring"), OpenMode::CreateNew).unwrap();
     let onto = |config: RestoreConfig| {
@@ -224,7 +224,7 @@ fn a_failed_restore_removes_only_what_it_created() {
     assert!(matches!(refused, Err(RestoreError::Exists { .. })), "{refused:?}");
     assert_eq!(files(&disk, WAL), before);
 
-    // The disk fills up, and the WAL directory has somebody else's file in it.
+    // The disk fills up, and the WAL directory contains an unrelated file.
     disk.create_dir_all(Path::new("/shared")).unwrap();
     disk.open(Path::new("/shared/precious"), OpenMode::CreateNew).unwrap();
     let used = |disk: &MemDisk| {
