@@ -1,7 +1,7 @@
-//! bbolt files, in which etcd keeps its state and in which backups travel.
+//! Reads and writes bbolt files, the format of etcd's database and snapshots.
 //!
-//! Knows pages, buckets, keys and values as bytes; what they mean is `backup`'s. Nothing else in the
-//! server depends on this format.
+//! This module handles pages, buckets, keys and values as plain bytes, and `backup` interprets
+//! them. Nothing else in the server depends on this format.
 //!
 //! ```text
 //! page 0, 1   meta      magic  version  page size  flags │ root bucket │ free list  end  txid │ FNV-1a
@@ -11,14 +11,15 @@
 //! page        id (8) flags (2) count (2) overflow (4) │ elements │ keys and values
 //! leaf        flags (4) position (4) key length (4) value length (4)
 //! branch      position (4) key length (4) child (8)
-//! bucket      root (8) sequence (8); with root 0 a leaf follows in place
+//! bucket      root (8) sequence (8); if root is 0, an inline leaf follows
 //! ```
 //!
-//! Numbers are little endian, positions count from their own element, and a page that needs more room
-//! runs on over `overflow` further ones. The newer of two sound metas counts.
+//! Numbers are little endian, and a position is relative to its own element. A page that needs more
+//! space extends over `overflow` additional pages. If both meta pages are valid, the newer one is
+//! used.
 //!
-//! [`Writer`] makes a file front to back, for a stream; [`Reader`] takes any file, those that were made
-//! to harm included.
+//! [`Writer`] produces a file sequentially, so that it can be streamed. [`Reader`] is safe to use
+//! on any input, including malicious files.
 
 mod page;
 mod reader;

@@ -1,16 +1,16 @@
-//! The numbers of the format.
+//! Constants of the bbolt format, and the encoding of page headers and meta pages.
 
-/// What a file is written in. One that is read says what it has.
+/// Page size of the files that `Writer` produces. `Reader` takes the size from the meta page.
 pub(super) const PAGE_BYTES: usize = 4096;
 
 pub(super) const MAGIC: u32 = 0xED0C_DAED;
 pub(super) const VERSION: u32 = 2;
 
 pub(super) const PAGE_HEADER_BYTES: usize = 16;
-/// Of leaves and branches alike.
+/// Size of an element, in both leaf and branch pages.
 pub(super) const ELEMENT_BYTES: usize = 16;
 pub(super) const BUCKET_BYTES: usize = 16;
-/// What the checksum covers, and what follows the page's header.
+/// Length of the checksummed part of a meta page, which directly follows the page header.
 pub(super) const META_SUMMED_BYTES: usize = 56;
 pub(super) const META_BYTES: usize = META_SUMMED_BYTES + 8;
 
@@ -18,7 +18,7 @@ pub(super) const BRANCH: u16 = 0x01;
 pub(super) const LEAF: u16 = 0x02;
 pub(super) const META: u16 = 0x04;
 pub(super) const FREE_LIST: u16 = 0x10;
-/// In an element's flags: the value is a bucket.
+/// Element flag that marks the value as a bucket.
 pub(super) const IS_BUCKET: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) struct PageHeader {
     pub id: u64,
     pub flags: u16,
     pub count: u16,
-    /// Pages that belong to this one, after it.
+    /// Number of additional pages that this page extends over.
     pub overflow: u32,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Meta {
     /// The root bucket's root page.
     pub root: u64,
     pub free_list: u64,
-    /// Pages of the file that are in use: those after hold nothing.
+    /// Number of pages in use. Any later pages in the file are unused.
     pub pages: u64,
     pub txid: u64,
 }
@@ -75,14 +75,14 @@ impl Meta {
         out[META_SUMMED_BYTES..].copy_from_slice(&sum.to_le_bytes());
         out
     }
-    /// `None` for anything but a sound meta.
+    /// Decodes a meta page. Returns `None` if its magic, version or checksum is wrong.
     pub fn decode(bytes: &[u8; META_BYTES]) -> Option<Meta> {
-        let is_sound = u32_at(bytes, 0) == MAGIC
+        let is_valid = u32_at(bytes, 0) == MAGIC
             && u32_at(bytes, 4) == VERSION
             && u64_at(bytes, META_SUMMED_BYTES) == fnv1a(&bytes[..META_SUMMED_BYTES]);
-        is_sound.then(|| Meta::unchecked(bytes))
+        is_valid.then(|| Meta::unchecked(bytes))
     }
-    /// What the bytes say, sound or not.
+    /// Decodes the fields of a meta page without validating it.
     pub fn unchecked(bytes: &[u8]) -> Meta {
         Meta {
             page_bytes: u32_at(bytes, 8),
@@ -94,7 +94,7 @@ impl Meta {
     }
 }
 
-/// Whether a file that begins with these bytes is one.
+/// Whether a file that begins with `head` has bbolt's magic number.
 pub fn is_bbolt(head: &[u8]) -> bool {
     head.get(PAGE_HEADER_BYTES..).is_some_and(|meta| meta.starts_with(&MAGIC.to_le_bytes()))
 }

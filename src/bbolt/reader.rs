@@ -1,8 +1,9 @@
-//! Any bbolt file, read from front to back of each bucket.
+//! Reads the buckets of a bbolt file sequentially.
 //!
-//! A file may have been made to harm. What bounds the work: a bucket's keys must ascend strictly, no page
-//! below a root is empty, and the pages from a root down to a leaf are all different ones. So no page is
-//! gone through twice for nothing, and never more is held than the file is long.
+//! The file may be malicious, so three checks bound the work: a bucket's keys must be strictly
+//! ascending, no page below a root may be empty, and the pages on a path from the root to a leaf
+//! must be distinct. Thus revisiting a page soon causes an error, and a cursor never holds more
+//! bytes than the file's length.
 
 use super::page::{
     BRANCH, BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, META_BYTES, Meta, PAGE_HEADER_BYTES,
@@ -13,27 +14,29 @@ use crate::types::StorageError;
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
 
-/// Page sizes that bbolt knows.
+/// The range of page sizes that bbolt supports.
 const PAGE_BYTES_MIN: usize = 1 << 10;
 const PAGE_BYTES_MAX: usize = 64 << 10;
-/// Pages with content begin here.
+/// The first page after the two meta pages.
 const FIRST_PAGE: u64 = 2;
 
-/// An open file.
+/// An open bbolt file.
 #[derive(Clone, Debug)]
 pub struct Reader {
     file: Arc<dyn File>,
     page_bytes: usize,
     meta: Meta,
-    /// The root bucket's entries in order, once they are needed. A snapshot has ten for each keyspace.
+    /// The root bucket's entries in order, loaded on first use. A snapshot has ten per keyspace.
     root: Arc<OnceLock<Vec<Entry>>>,
 }
 
 impl Reader {
-    /// The first `len` bytes of a file. `StorageError::Corrupt` for anything but a whole bbolt file.
+    /// Opens the first `len` bytes of `file`. Fails with `StorageError::Corrupt` unless they are a
+    /// complete bbolt file.
     pub fn open(file: Arc<dyn File>, len: u64) -> Result<Reader, StorageError> {
         let mut newest: Option<Meta> = None;
-        // The second meta is a page after the first, whose size is unknown while that is unsound.
+        // The second meta page's offset is the page size, which is unknown if the first meta page
+        // is corrupt. So try every supported size.
         let sizes = std::iter::successors(Some(PAGE_BYTES_MIN), |size| Some(size * 2));
         for at in [0].into_iter().chain(sizes.take_while(|size| *size <= PAGE_BYTES_MAX)) {
             let mut bytes = [0; META_BYTES];
@@ -64,7 +67,7 @@ impl Reader {
         }
     }
 
-    /// How long the file would be without what lies after its last page.
+    /// Returns the length of the file up to the end of its last used page.
     pub fn used_bytes(&self) -> u64 {
         self.meta.pages * self.page_bytes as u64
     }
@@ -86,12 +89,12 @@ impl Reader {
         Ok(self.root.get_or_init(|| entries))
     }
 
-    /// The names of the buckets, ascending.
+    /// Returns the names of the buckets in ascending order.
     pub fn buckets(&self) -> Result<Vec<Bytes>, StorageError> {
         Ok(self.root()?.iter().map(|(name, ..)| name.clone()).collect())
     }
 
-    /// The entries of a bucket; of one that does not exist there are none.
+    /// Returns a cursor over a bucket's entries. A bucket that does not exist is treated as empty.
     pub fn bucket(&self, name: &[u8]) -> Result<Cursor, StorageError> {
         let buckets = self.root()?;
         let Ok(at) = buckets.binary_search_by(|(found, ..)| found[..].cmp(name)) else {
@@ -112,7 +115,7 @@ impl Reader {
         Ok(Cursor { reader: self.clone(), path: vec![page], last: None })
     }
 
-    /// The last entry of a bucket, by one way down.
+    /// Returns the last entry of a bucket, reading only the rightmost path of its tree.
     pub fn last(&self, name: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         let mut cursor = self.bucket(name)?;
         while let Some(page) = cursor.path.last_mut().filter(|page| page.count > 0) {
@@ -176,7 +179,7 @@ impl Reader {
 #[derive(Clone, Debug)]
 struct Page {
     id: u64,
-    /// The first page after it.
+    /// ID of the first page after this page and its overflow pages.
     end: u64,
     bytes: Bytes,
     is_leaf: bool,
@@ -188,7 +191,7 @@ struct Page {
 type Entry = (Bytes, Bytes, u32);
 
 impl Page {
-    /// `None` when its data is outside of the page.
+    /// Returns entry `nth` of a leaf, or `None` if its data lies outside the page.
     fn entry(&self, nth: usize) -> Option<Entry> {
         let at = PAGE_HEADER_BYTES + nth * ELEMENT_BYTES;
         let number = |offset| u32_at(&self.bytes, at + offset) as usize;
@@ -204,13 +207,13 @@ impl Page {
     }
 }
 
-/// Goes through the entries of one bucket.
+/// Iterates over the entries of one bucket in key order.
 #[derive(Debug)]
 pub struct Cursor {
     reader: Reader,
-    /// From the root down to a leaf.
+    /// The pages from the root down to the current leaf.
     path: Vec<Page>,
-    /// The last key, once there was one.
+    /// The last key returned, for checking that keys ascend.
     last: Option<Vec<u8>>,
 }
 
@@ -220,7 +223,7 @@ impl Cursor {
         Ok(Cursor { reader, path, last: None })
     }
 
-    /// The next entry: key and value, slices of the page they are in.
+    /// Returns the next key and value, as slices of their page's buffer.
     pub fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         match self.next_flagged()? {
             Some((_, _, flags)) if flags & IS_BUCKET != 0 => {
@@ -288,8 +291,9 @@ impl Cursor {
     }
 }
 
-/// Reads a file of arbitrary bytes to its end; whether there was no damage. Panics when the reader
-/// breaks a promise. The first meta's checksum is made right, or no mutation would get past it.
+/// Fuzz target: reads all of `data` as a bbolt file, and returns whether it was valid. Panics if
+/// the reader breaks one of its guarantees. The first meta page's checksum is repaired first,
+/// because otherwise no mutation would get past it.
 #[cfg(any(test, feature = "inside"))]
 pub fn fuzz_read(data: &[u8]) -> bool {
     let mut bytes = data.to_vec();
@@ -301,7 +305,7 @@ pub fn fuzz_read(data: &[u8]) -> bool {
     let path = std::path::Path::new("/db");
     let disk = MemDisk::new(1);
     let file = disk.open(path, OpenMode::CreateNew).expect("a new name");
-    file.write_at(&[&bytes], 0).expect("room");
+    file.write_at(&[&bytes], 0).expect("the disk has space");
     let read = || -> Result<(), StorageError> {
         let reader = Reader::open(file, bytes.len() as u64)?;
         for name in reader.buckets()? {

@@ -1,4 +1,4 @@
-//! What is written is read again, and a damaged file is never more than damage.
+//! Round-trip tests, and tests that corrupt files cause errors instead of panics or hangs.
 
 use super::page::{BRANCH, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader};
 use super::{Layout, Reader, Writer, fuzz_read};
@@ -33,7 +33,7 @@ fn written(buckets: &BTreeMap<Vec<u8>, Bucket>) -> Vec<u8> {
 fn file(bytes: &[u8]) -> Arc<dyn File> {
     let disk = MemDisk::new(1);
     let file = disk.open(Path::new("/db"), OpenMode::CreateNew).expect("a new name");
-    file.write_at(&[bytes], 0).expect("room");
+    file.write_at(&[bytes], 0).expect("the disk has space");
     file
 }
 
@@ -64,7 +64,7 @@ fn trees_of_every_height_come_back() {
         ]);
         let bytes = written(&buckets);
         assert!(read(&bytes).expect("a sound file") == buckets, "{count} entries of {value}");
-        // A branch with a single child would end bbolt as soon as somebody deletes below it.
+        // bbolt would panic on a delete below a branch that has a single child.
         for page in bytes.chunks(PAGE_BYTES) {
             let header = PageHeader::decode(page.first_chunk().expect("a page"));
             assert!(header.flags != BRANCH || header.count >= 2, "{header:?}");
@@ -97,7 +97,7 @@ proptest! {
     }
 
     #[test]
-    fn damage_is_damage(at in 0..60_000_usize, byte: u8, cut in 0..60_000_usize) {
+    fn corruption_never_panics(at in 0..60_000_usize, byte: u8, cut in 0..60_000_usize) {
         let mut bytes = written(&BTreeMap::from([(b"key".to_vec(), numbered(500, 90))]));
         let len = bytes.len();
         bytes[at % len] = byte;
@@ -113,15 +113,15 @@ fn files_that_are_something_else_are_said_to_be() {
     assert!(text(&[7; 9000]).contains("expected a bbolt file"));
     let sound = written(&BTreeMap::from([(b"key".to_vec(), numbered(500, 90))]));
     assert!(text(&sound[..sound.len() - 1]).contains("found the end of the file"));
-    // The first meta is torn: the second one counts.
+    // If the first meta page is torn, the second is used.
     let mut torn = sound.clone();
     torn[PAGE_HEADER_BYTES + 20] ^= 1;
     assert_eq!(read(&torn).expect("one meta is enough")[&b"key"[..]].len(), 500);
 }
 
-/// Pages that lead back to themselves, or to each other, end.
+/// The reader rejects cycles between pages instead of looping.
 #[test]
-fn circles_end() {
+fn page_cycles_are_rejected() {
     let sound = written(&BTreeMap::from([(b"key".to_vec(), numbered(5_000, 90))]));
     for page in 3..sound.len() / PAGE_BYTES {
         for target in [3_u64, page as u64, page as u64 + 1] {

@@ -1,12 +1,14 @@
-//! A file made front to back, from entries that come in order.
+//! Writes a bbolt file sequentially from sorted entries.
 //!
-//! The metas at a file's front say where its root is and where it ends, and whoever takes a stream
-//! wants to know how long it will be. So everything is said twice: to a writer that measures, and then
-//! to one that writes and knows the layout from the start. The alternative, a temporary file, would
-//! cost a second copy of the data on a disk that may be full, which is when backups are wanted.
+//! The meta pages at the start of a file contain its root page and length, and the receiver of a
+//! stream also needs the length in advance. So the caller supplies all entries twice: first to a
+//! writer that only computes the layout, then to a writer that produces the bytes. The alternative,
+//! a temporary file, would need a second copy of the data on a disk that may be full, which is just
+//! when backups are needed.
 //!
-//! Pages leave as they fill, children ahead of their branch, so what is held is one open page for each
-//! level of one tree. Pages are filled to the brim: nobody inserts into the middle of a backup.
+//! Pages are emitted as they fill, children before their parent, so the writer holds only one open
+//! page per level of one tree. Pages are filled completely, because no inserts into a backup are
+//! expected.
 
 use super::page::{
     BRANCH, BUCKET_BYTES, ELEMENT_BYTES, FREE_LIST, IS_BUCKET, LEAF, META, Meta, PAGE_BYTES,
@@ -17,7 +19,7 @@ use bytes::{BufMut, Bytes};
 const FREE_LIST_PAGE: u64 = 2;
 const FIRST_PAGE: u64 = 3;
 
-/// What the front of a file has to say of the rest.
+/// The root page and page count of a file, which its meta pages must contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     root: u64,
@@ -25,13 +27,14 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// How long the file is.
+    /// Returns the length of the file in bytes.
     pub fn file_bytes(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 }
 
-/// Buckets one after the other, each with its entries in ascending order; buckets in any order.
+/// A streaming bbolt writer. Buckets are written one at a time in any order, each with its entries
+/// in ascending key order.
 #[derive(Debug)]
 pub struct Writer {
     /// `None` while measuring.
@@ -39,9 +42,9 @@ pub struct Writer {
     out: Vec<u8>,
     /// The id of the next page.
     next: u64,
-    /// The open pages of the tree that is being written, the leaf first.
+    /// The open page at each level of the current tree, starting with the leaf.
     levels: Vec<Open>,
-    /// Name and root of what is finished.
+    /// Name and root page of each finished bucket.
     buckets: Vec<(Bytes, u64)>,
 }
 
@@ -49,21 +52,21 @@ pub struct Writer {
 #[derive(Debug, Default)]
 struct Open {
     elements: Vec<Element>,
-    /// Keys and values. While measuring, a leaf has those of its first key alone.
+    /// Keys and values. While measuring, a leaf stores only its first key.
     data: Vec<u8>,
-    /// How long `data` is in the file.
+    /// Length of the keys and values in the file, even while measuring.
     data_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Element {
     flags: u32,
-    /// Where its key begins in the data.
+    /// Offset of the element's key in the page's data.
     at: usize,
     key_bytes: usize,
-    /// In a leaf.
+    /// Length of the value. Used only in leaves.
     value_bytes: usize,
-    /// In a branch.
+    /// ID of the child page. Used only in branches.
     child: u64,
 }
 
@@ -71,7 +74,7 @@ impl Open {
     fn bytes_with(&self, more: usize) -> usize {
         PAGE_HEADER_BYTES + (self.elements.len() + 1) * ELEMENT_BYTES + self.data_bytes + more
     }
-    /// Keeps the room that it has.
+    /// Empties the page but keeps its allocations.
     fn clear(&mut self) {
         self.elements.clear();
         self.data.clear();
@@ -84,7 +87,7 @@ impl Open {
 }
 
 impl Writer {
-    /// One that finds out the layout and makes no bytes.
+    /// Creates a writer that only computes the layout and produces no bytes.
     pub fn measure() -> Writer {
         Writer {
             layout: None,
@@ -95,7 +98,7 @@ impl Writer {
         }
     }
 
-    /// One that writes what another has measured.
+    /// Creates a writer that produces the file whose `layout` a measuring writer has computed.
     pub fn write(layout: Layout) -> Writer {
         let mut writer = Writer { layout: Some(layout), ..Writer::measure() };
         for id in 0..2 {
@@ -119,8 +122,8 @@ impl Writer {
         self.out.put_bytes(0, PAGE_BYTES - PAGE_HEADER_BYTES - body.len());
     }
 
-    /// Adds an entry to the open bucket, after all others. `put_value` appends its value, which is
-    /// `value_bytes` long; nobody asks for it while measuring.
+    /// Appends an entry to the current bucket. `put_value` must append exactly `value_bytes` bytes,
+    /// and is not called while measuring.
     pub fn put(&mut self, key: &[u8], value_bytes: usize, put_value: impl FnOnce(&mut Vec<u8>)) {
         self.put_flagged(key, value_bytes, put_value, 0);
     }
@@ -147,7 +150,7 @@ impl Writer {
         if is_written {
             put_value(&mut leaf.data);
             let end = leaf.data_bytes + key_bytes + value_bytes;
-            assert!(leaf.data.len() == end, "a value is not as long as it was said to be");
+            assert!(leaf.data.len() == end, "put_value did not append value_bytes bytes");
         }
         leaf.elements.push(Element {
             flags,
@@ -164,7 +167,7 @@ impl Writer {
             self.levels.push(Open::default());
         }
         let branch = &mut self.levels[level];
-        // The last child goes over to the next page: a branch of one would be an error to bbolt.
+        // Move the last child to the next page, because bbolt requires two children per branch.
         if branch.bytes_with(key.len()) > PAGE_BYTES && branch.elements.len() > 2 {
             let last = branch.elements.pop().expect("there are three");
             let last_key = branch.data.split_off(last.at);
@@ -195,8 +198,8 @@ impl Writer {
             let header = PageHeader {
                 id,
                 flags: if level == 0 { LEAF } else { BRANCH },
-                count: u16::try_from(full.elements.len()).expect("a page has no room for more"),
-                overflow: u32::try_from(pages - 1).expect("an entry is shorter than that"),
+                count: u16::try_from(full.elements.len()).expect("a page's element count fits in a u16"),
+                overflow: u32::try_from(pages - 1).expect("a page's overflow count fits in a u32"),
             };
             self.out.put_slice(&header.encode());
             for (nth, element) in full.elements.iter().enumerate() {
@@ -221,7 +224,7 @@ impl Writer {
         (first, id)
     }
 
-    /// Closes what is open, up to the root. Returns the root's id.
+    /// Writes the open pages from the leaf up to the root, and returns the root's ID.
     fn close_tree(&mut self) -> u64 {
         let mut level = 0;
         loop {
@@ -235,25 +238,26 @@ impl Writer {
         }
     }
 
-    /// What was put since the last bucket is this one; nothing makes an empty one.
+    /// Ends the current bucket and names it `name`. It holds the entries added since the previous
+    /// call, and may be empty.
     pub fn end_bucket(&mut self, name: &[u8]) {
         let root = self.close_tree();
         self.buckets.push((Bytes::copy_from_slice(name), root));
     }
 
-    /// Takes the bytes that are ready.
+    /// Takes the bytes produced since the last call.
     pub fn take(&mut self) -> Bytes {
-        // The next piece will be about as long.
+        // The next chunk will be about as long as this one.
         let next = Vec::with_capacity(self.out.len() + PAGE_BYTES);
         std::mem::replace(&mut self.out, next).into()
     }
 
-    /// How many bytes are ready.
+    /// Returns the number of bytes that `take` would return.
     pub fn ready_bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// Ends the file: the last bytes are ready then.
+    /// Writes the root bucket and returns the file's layout. `take` then returns the final bytes.
     pub fn finish(&mut self) -> Layout {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort();
