@@ -1,4 +1,4 @@
-//! What the log says about a certificate, and the reasons for refusing one.
+//! A certificate summary for log output, and the reasons for rejecting a certificate.
 
 use super::x509::Certificate;
 use std::net::IpAddr;
@@ -6,17 +6,22 @@ use std::net::IpAddr;
 /// A summary of a presented certificate. It is empty if none was presented or it is malformed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shown {
-    /// As RFC 4514 writes names: `CN=root,O=acme`.
+    /// The subject in RFC 4514 form: `CN=root,O=acme`.
     pub subject: String,
+    /// The issuer in RFC 4514 form.
     pub issuer: String,
+    /// The subject's common name.
     pub common_name: String,
-    /// Lower-case hexadecimal without leading zeros.
+    /// The serial number in lower-case hexadecimal, without leading zero bytes.
     pub serial: String,
+    /// The DNS names among the subject alternative names.
     pub dns_names: Vec<String>,
+    /// The IP addresses among the subject alternative names.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Shown {
+    /// Summarizes a parsed certificate.
     pub fn of(certificate: &Certificate) -> Shown {
         Shown {
             subject: certificate.subject.text.clone(),
@@ -28,55 +33,60 @@ impl Shown {
         }
     }
 
+    /// Summarizes a DER certificate. The summary is empty if the certificate is malformed.
     pub fn read(der: &[u8]) -> Shown {
         Certificate::parse(der).map(|certificate| Shown::of(&certificate)).unwrap_or_default()
     }
 
-    /// The refusal for a certificate that is not valid for the host `wanted`.
-    pub fn not_valid_for(&self, wanted: String) -> Why {
+    /// Builds the error for this certificate not being valid for the host `wanted`.
+    pub fn not_valid_for(&self, wanted: String) -> RejectReason {
         let addresses = self.addresses.iter().map(ToString::to_string);
         let names = self.dns_names.iter().map(|name| name.escape_debug().to_string());
-        Why::Name { wanted, covers: names.chain(addresses).collect() }
+        RejectReason::Name { wanted, covers: names.chain(addresses).collect() }
     }
 }
 
-/// Why a certificate is refused.
+/// The reason for rejecting a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum RejectReason {
+    /// The client presented no certificate.
     #[error("tls: client didn't provide a certificate")]
-    NoneShown,
-    /// Seconds since 1970, here and below.
+    NoCertificate,
+    /// The certificate expired at `since`, in seconds since the Unix epoch.
     #[error("tls: certificate has expired: not valid since {}", date(*.since))]
     Expired { since: i64 },
+    /// The certificate is not valid before `until`, in seconds since the Unix epoch.
     #[error("tls: certificate is not yet valid: not before {}", date(*.until))]
-    NotYet { until: i64 },
+    NotYetValid { until: i64 },
+    /// No chain leads to a trusted CA.
     #[error("tls: certificate signed by unknown authority")]
     UnknownAuthority,
-    /// A CA has the issuer's name, but the signature is not its own.
+    /// A CA has the issuer's name, but its key does not verify the signature.
     #[error(
         "tls: certificate signed by unknown authority: the CA {issuer:?} has the same name as the \
          certificate's issuer, but has a different key"
     )]
-    OtherKey { issuer: String },
-    /// A certificate further up the chain may not issue this one.
+    IssuerKeyMismatch { issuer: String },
+    /// A certificate further up the chain is not an acceptable issuer.
     #[error("tls: certificate issuer {name:?} is refused: {reason}")]
     Issuer { name: String, reason: String },
-    /// A defect of the presented certificate itself.
+    /// The presented certificate itself is defective.
     #[error("tls: certificate is refused: {0}")]
     Invalid(String),
+    /// A certificate in the chain is on the revocation list.
     #[error("tls: certificate revoked")]
     Revoked,
-    /// What it should have covered, and what it does.
+    /// The certificate is valid for the names in `covers`, but not for the host `wanted`.
     #[error("tls: certificate is valid for {}", covered(.wanted, .covers))]
     Name { wanted: String, covers: Vec<String> },
-    /// Neither its common name nor its other names are among the allowed ones.
+    /// The certificate matches none of the allowed common names or host names.
     #[error(
         "tls: client certificate authentication failed: the name in the certificate is not allowed"
     )]
     NotAllowed,
 }
 
-/// How far what it covers is from what it should.
+/// Describes a name mismatch, to follow the words "certificate is valid for".
 fn covered(wanted: &str, covers: &[String]) -> String {
     match covers {
         [] => {
@@ -86,7 +96,7 @@ fn covered(wanted: &str, covers: &[String]) -> String {
     }
 }
 
-/// RFC 3339 in UTC.
+/// Formats a Unix timestamp as RFC 3339 in UTC.
 pub fn date(seconds: i64) -> String {
     let time = chrono::DateTime::from_timestamp(seconds, 0);
     let format = chrono::SecondsFormat::Secs;

@@ -1,8 +1,8 @@
-//! What happens to a connection between its accept and its first byte of use: a port may be plain,
-//! have certificates, or both, and the first byte tells which the caller means.
+//! Prepares an accepted connection for use. A port may serve plain text, TLS or both, and the first
+//! bytes show which of them the client speaks.
 #![allow(
     clippy::disallowed_methods,
-    reason = "a caller that says nothing is waited for in real time"
+    reason = "the handshake timeout uses the real clock"
 )]
 
 use super::certificate::Shown;
@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 
-/// Whether somebody begins a TLS handshake: a record of that kind, in a version from 1.0 to 1.3.
-/// `None` needs more bytes. A peer's first frame never looks so: these bytes would be a length
-/// above every greeting's.
+/// Whether `seen` starts a TLS handshake record of version 1.0 to 1.3. Returns `None` if more bytes
+/// are needed. A peer's first frame never matches, because these bytes would encode a length
+/// greater than that of any hello message.
 fn is_handshake(seen: &[u8]) -> Option<bool> {
     match seen {
         [0x16, 0x03, minor, ..] => Some((1..=4).contains(minor)),
@@ -25,28 +25,32 @@ fn is_handshake(seen: &[u8]) -> Option<bool> {
     }
 }
 
+/// The per-port acceptor that detects TLS on new connections and runs the handshake.
 #[derive(Debug)]
 pub struct Door {
     port: Port,
-    /// Whether callers without TLS are served.
+    /// Whether plain-text connections are served.
     plain: bool,
     secure: Option<Arc<Side>>,
-    /// For the first byte and the whole handshake. Whoever needs longer is closed.
-    patience: Duration,
+    /// Timeout for the first bytes and the whole TLS handshake together.
+    timeout: Duration,
     lines: Lines,
 }
 
 impl Door {
-    pub fn new(port: Port, plain: bool, secure: Option<Arc<Side>>, patience: Duration) -> Door {
-        assert!(plain || secure.is_some(), "a door that nobody can pass");
-        Door { port, plain, secure, patience, lines: Lines::default() }
+    /// Creates an acceptor that serves plain text if `plain` is set, and TLS if `secure` is given.
+    /// Panics if it would serve neither. The timeout covers the first bytes and the TLS handshake.
+    pub fn new(port: Port, plain: bool, secure: Option<Arc<Side>>, timeout: Duration) -> Door {
+        assert!(plain || secure.is_some(), "a port must serve plain text, TLS or both");
+        Door { port, plain, secure, timeout, lines: Lines::default() }
     }
 
-    /// Lets somebody in, or says in the log why not.
+    /// Detects the protocol of a new connection and completes any TLS handshake. Returns `None` if
+    /// the client disconnects or is rejected. A rejection is logged.
     pub async fn receive(&self, loose: Loose) -> Option<Guest> {
         let from = loose.from;
         let socket = Ahead::new(loose.watch().ok()?);
-        match tokio::time::timeout(self.patience, self.look(socket, from)).await {
+        match tokio::time::timeout(self.timeout, self.negotiate(socket, from)).await {
             Ok(guest) => guest,
             Err(_) => {
                 self.reject(from, "timed out waiting for the TLS handshake or the first request");
@@ -55,10 +59,10 @@ impl Door {
         }
     }
 
-    async fn look(&self, mut socket: Ahead<Socket>, from: Origin) -> Option<Guest> {
+    async fn negotiate(&self, mut socket: Ahead<Socket>, from: Origin) -> Option<Guest> {
         let is_secure = loop {
             let before = socket.seen().len();
-            // Whoever leaves without a word has only looked whether the port is open.
+            // A client that disconnects without sending anything is only probing the port.
             let seen = socket.look().await.ok()?;
             if seen.len() == before {
                 return None;
@@ -83,7 +87,7 @@ impl Door {
             (false, _) => {
                 if socket.seen()[0].is_ascii_uppercase() && !socket.seen().starts_with(b"PRI") {
                     self.reject(from, "client sent an HTTP request to an HTTPS server");
-                    // Go's answer, to the byte.
+                    // This response is identical to that of Go's HTTP server.
                     let answer = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to \
                                    an HTTPS server.\n";
                     if socket.write_all(answer).await.is_ok() {
@@ -97,13 +101,14 @@ impl Door {
         }
     }
 
-    /// For an accept that failed: out of descriptors, mostly.
+    /// Logs a failed accept, with rate limiting. The usual cause is a lack of file descriptors.
     pub fn cannot_accept(&self, error: &std::io::Error) {
         if let Some(left_out) = self.lines.due("accept") {
             tracing::warn!(%error, "left-out" = left_out, "cannot accept a connection");
         }
     }
 
+    /// Logs that a connection without a certificate was rejected, with rate limiting.
     pub fn reject(&self, from: Origin, error: &str) {
         reject(&self.lines, self.port, from, &Shown::default(), error);
     }

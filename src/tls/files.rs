@@ -1,12 +1,13 @@
-//! The files of one side: certificate and key, authorities, revoked serial numbers; read again
-//! when they change.
+//! Loads the certificates, keys, trusted CAs and revocation list of the client or peer ports, and
+//! reloads them when they change.
 //!
-//! They are looked at for each handshake, which costs a few system calls, and read when one of them
-//! has another size, time or inode. A set that cannot be read, or whose key does not belong to its
-//! certificate (half of a renewal), leaves the old one in force and is told once.
+//! The files are checked before each handshake, which costs a few system calls, and are read again
+//! if any of them has a different size, modification time or inode. If the new files cannot be
+//! read, or the key does not match the certificate (as in the middle of a renewal), the previous
+//! ones stay in use and a warning is logged once.
 #![allow(
     clippy::disallowed_methods,
-    reason = "the operator's files, which no simulated disk holds"
+    reason = "certificate files are read from the real file system"
 )]
 
 use super::TlsOptions;
@@ -23,18 +24,18 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-/// What the files hold.
+/// The parsed contents of the TLS files.
 #[derive(Debug)]
 pub struct Material {
-    /// Shown to whoever connects.
+    /// The certificate and key presented on incoming connections.
     pub server: Option<Arc<CertifiedKey>>,
-    /// Shown where this member connects.
+    /// The certificate and key presented on outgoing connections.
     pub client: Option<Arc<CertifiedKey>>,
     /// The certificates of the trusted CA file, if there is one.
     pub trusted: Option<Vec<Certificate>>,
     /// The system's trust store. It is large and rarely needed, so it is read on first use.
     system: OnceLock<Vec<Certificate>>,
-    /// Serial numbers in hexadecimal, whoever issued them: as etcd reads a list.
+    /// Revoked serial numbers in hexadecimal. As in etcd, they apply regardless of the issuer.
     pub revoked: BTreeSet<String>,
 }
 
@@ -50,7 +51,8 @@ impl Material {
     }
 }
 
-/// Size, time (seconds and nanoseconds) and inode of each file; `None` for one that is missing.
+/// Size, modification time (seconds and nanoseconds) and inode of each file; `None` if it is
+/// missing.
 type Stamp = Vec<Option<(u64, i64, i64, u64)>>;
 
 #[derive(Debug)]
@@ -63,41 +65,41 @@ pub struct Files {
 #[derive(Debug)]
 struct State {
     stamp: Stamp,
-    in_force: Arc<InForce>,
-    /// A set that could not be read, and has been told of.
+    active: Arc<InForce>,
+    /// The stamp of the files that last failed to load, so that the failure is logged only once.
     bad: Option<Stamp>,
 }
 
 impl Files {
-    /// Reads all for the first time. The error names the file.
+    /// Loads all files for the first time. An error names the file.
     pub fn open(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Files, String> {
         let stamp = stamp(options);
-        let in_force = Arc::new(InForce::new(options, provider, read(options)?)?);
-        let state = Mutex::new(State { stamp, in_force, bad: None });
+        let active = Arc::new(InForce::new(options, provider, read(options)?)?);
+        let state = Mutex::new(State { stamp, active, bad: None });
         Ok(Files { options: options.clone(), provider: provider.clone(), state })
     }
 
-    /// What counts now.
+    /// Returns the current TLS configuration, after reloading the files if they have changed.
     pub fn current(&self) -> Arc<InForce> {
         let stamp = stamp(&self.options);
-        // The state is replaced in single steps: a panic elsewhere leaves it whole.
+        // Ignore poisoning: each update is a single assignment, so the state is always consistent.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if stamp == state.stamp {
-            return state.in_force.clone();
+            return state.active.clone();
         }
         let (options, provider) = (&self.options, &self.provider);
         match read(options).and_then(|read| InForce::new(options, provider, read)) {
-            Ok(in_force) => {
-                let pair = in_force.rules.material().server.as_ref();
-                let shown = pair.and_then(|pair| pair.cert.first()).map(|der| Shown::read(der));
-                let shown = shown.unwrap_or_default();
+            Ok(active) => {
+                let pair = active.rules.material().server.as_ref();
+                let summary = pair.and_then(|pair| pair.cert.first()).map(|der| Shown::read(der));
+                let summary = summary.unwrap_or_default();
                 tracing::info!(
-                    subject = shown.subject,
-                    serial = shown.serial,
+                    subject = summary.subject,
+                    serial = summary.serial,
                     "cert-file" = %options.cert_file.clone().unwrap_or_default().display(),
                     "reloaded the changed certificate files"
                 );
-                *state = State { stamp, in_force: Arc::new(in_force), bad: None };
+                *state = State { stamp, active: Arc::new(active), bad: None };
             }
             Err(error) => {
                 if state.bad.as_ref() != Some(&stamp) {
@@ -109,7 +111,7 @@ impl Files {
                 }
             }
         }
-        state.in_force.clone()
+        state.active.clone()
     }
 }
 
@@ -202,7 +204,8 @@ fn read_pem(path: &Path) -> Result<Pem, String> {
     Ok(pem)
 }
 
-/// As in etcd, a certificate is trusted whatever its label. Keys and other blocks are ignored.
+/// Reads the trusted CA file. As in etcd, a certificate is trusted whatever its PEM label. Keys and
+/// other blocks are ignored.
 fn trusted(path: &Path) -> Result<Vec<Certificate>, String> {
     let pem = read_pem(path)?;
     let mut all = Vec::new();

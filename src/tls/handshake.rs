@@ -11,7 +11,7 @@ use rustls::{
 };
 use std::sync::Arc;
 
-/// In order of preference.
+/// The supported signature schemes, in order of preference.
 const SCHEMES: [(SignatureScheme, Scheme); 10] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, Scheme::Ecdsa(Hash::Sha256)),
     (SignatureScheme::ECDSA_NISTP384_SHA384, Scheme::Ecdsa(Hash::Sha384)),
@@ -98,7 +98,7 @@ impl SupportedKxGroup for Secp521r1 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let mut bytes = [0; Curve::P521.bytes()];
         SystemRandom::new().fill(&mut bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
-        // A number of 521 bits is out of range with a probability below 2^-260.
+        // A random 521-bit number is out of range with a probability below 2^-260.
         bytes[0] &= 1;
         let secret = p521::SecretKey::from_slice(&bytes);
         let secret = secret.map_err(|_| Error::FailedToGetRandomBytes)?;

@@ -1,14 +1,18 @@
-//! Who is let in at a port: certificates, for the clients' ports and for the peers', and what
-//! happens before anybody has proved anything.
+//! TLS for the client and peer ports, and the handling of connections before they are
+//! authenticated.
 //!
-//! Promises: files that change count from the next handshake on, and a set that is no use never
-//! replaces one that is; who is refused is one line in the log, with whose certificate, which and
-//! why; whoever says nothing is not waited for; nobody but who must be verified costs more than
-//! that. Knows nothing of what is spoken over a connection, but how its first bytes tell a peer
-//! from a browser.
+//! - Changed certificate files take effect with the next handshake. Unusable files never replace
+//!   working ones.
+//! - A rejected connection is logged on one line, with the certificate's subject and serial number
+//!   and the reason.
+//! - A client that sends nothing is disconnected after a timeout.
+//! - An unauthenticated client costs no more than the work of verifying it.
+//!
+//! This module does not interpret the traffic on a connection, apart from using the first bytes to
+//! distinguish the peer protocol from HTTP.
 //!
 //! Read first: `side` (handshakes), `verify` and `x509` (which certificates are accepted), `door`
-//! (plain or not), `net` (peers).
+//! (TLS detection), `net` (peer connections).
 
 mod certificate;
 pub mod door;
@@ -35,42 +39,53 @@ pub use stream::Guest;
 
 use std::path::{Path, PathBuf};
 
-/// What the flags say of one side: `--cert-file` and its neighbours, or `--peer-cert-file` and its.
-/// The default is plain text.
+/// TLS settings for the client ports (`--cert-file` and related flags) or the peer ports
+/// (`--peer-cert-file` and related flags). The default disables TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
+    /// PEM file with the certificate chain to present, leaf first.
     pub cert_file: Option<PathBuf>,
+    /// PEM file with the private key for `cert_file`.
     pub key_file: Option<PathBuf>,
-    /// Shown by this member where it is the client; `cert_file` without them.
+    /// Certificate chain to present on outgoing connections. Defaults to `cert_file`.
     pub client_cert_file: Option<PathBuf>,
+    /// PEM file with the private key for `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
+    /// PEM file with the trusted CAs. Setting it also makes client certificates mandatory. Defaults
+    /// to the system's trust store.
     pub trusted_ca_file: Option<PathBuf>,
+    /// Certificate revocation list, in PEM or DER format.
     pub crl_file: Option<PathBuf>,
-    /// Whoever connects must show a certificate of `trusted_ca_file`.
+    /// Whether clients must present a trusted certificate. On client ports, its common name then
+    /// identifies the user.
     pub client_cert_auth: bool,
-    /// Certificates that this member makes itself, below the data directory.
+    /// Whether to generate a self-signed certificate in the data directory.
     pub auto: bool,
-    /// Of those who connect; empty allows every name.
+    /// Common names allowed in the other end's certificate. Empty allows all.
     pub allowed_cns: Vec<String>,
+    /// Host names, one of which the other end's certificate must be valid for. Empty allows all.
+    /// Cannot be combined with `allowed_cns`.
     pub allowed_hostnames: Vec<String>,
-    /// Whether the addresses in a client's certificate count.
+    /// Skips the check that a connecting peer's certificate covers the peer's IP address.
     pub skip_client_san_verification: bool,
-    /// Names as Go's; empty is every suite that is safe.
+    /// Allowed TLS 1.2 cipher suites, by their names in Go. Empty allows all safe suites.
     pub cipher_suites: Vec<String>,
-    /// `TLS1.2` or `TLS1.3`; empty is the library's bound.
+    /// Minimum TLS version: `TLS1.2` or `TLS1.3`. Empty means `TLS1.2`.
     pub min_version: String,
+    /// Maximum TLS version: `TLS1.2` or `TLS1.3`. Empty means `TLS1.3`.
     pub max_version: String,
+    /// Validity of a generated self-signed certificate, in years.
     pub self_signed_years: u32,
 }
 
 impl TlsOptions {
-    /// Whether the side is served with certificates at all.
+    /// Whether TLS is enabled.
     pub fn is_on(&self) -> bool {
         self.auto || self.cert_file.is_some()
     }
 
-    /// With certificates made where the flags ask for it: in `dir`, for the hosts listened at.
-    /// Given ones count more than made ones.
+    /// Returns these options with `auto` resolved to a self-signed certificate for `hosts`, which
+    /// is generated in `dir` unless a valid one is there. An explicit `cert_file` overrides `auto`.
     pub fn resolve(&self, dir: &Path, hosts: &[String]) -> Result<TlsOptions, String> {
         let mut options = self.clone();
         if self.auto && self.cert_file.is_some() {

@@ -1,18 +1,18 @@
-//! The peers' network of a real member: `io::Net` with certificates and socket files, chosen by an
-//! address's scheme, and with a porter at the listening end.
+//! The real peer network: an `io::Net` over TCP or Unix sockets, with or without TLS as the
+//! address's scheme says. Its listeners screen each connection before the transport sees it.
 //!
 //! ```text
-//!   accept -> room? -> TLS or plain (door) -> first frame whole? ----------------> transport
-//!                                        \--> speaks HTTP? -> guests (the API's server)
+//!   accept -> under the limit? -> TLS or plain -> first frame complete? -> transport
+//!                                             \-> HTTP request? ---------> API server
 //! ```
 //!
-//! What reaches transport has passed its handshake of certificates and has said a whole first
-//! frame, so whoever dawdles costs nothing there. How many may dawdle is bounded, for each address
-//! and in all, so that members still get in.
+//! A connection reaches the transport only after its TLS handshake and a complete first frame, so
+//! slow clients cost the transport nothing. The number of pending connections is limited per
+//! address and in total, so that members can still connect.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "this is a network that the rest reaches through io's traits"
+    reason = "this module implements io's network traits on real sockets"
 )]
 
 use super::door::Door;
@@ -32,38 +32,40 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// For the handshake and the first frame together.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Connections that have not said their first frame: in all, and of one address. Members open two
-/// each, and several may share an address.
+/// Timeout for the TLS handshake, and then again for the first frame.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of connections that have not yet sent their first frame, in total and (below) per
+/// IP address. Each member opens two, and several members may share an address.
 const PENDING_MAX: usize = 256;
-const PENDING_OF_ONE_MAX: usize = 32;
+const PENDING_PER_IP_MAX: usize = 32;
 
-/// Whoever speaks HTTP on a peers' port, for the API's server.
+/// Passes HTTP connections that arrive on a peer port to the API server.
 pub type Guests = mpsc::Sender<Guest>;
-/// HTTP callers that wait for the API's server to start; others are closed.
+/// Maximum number of HTTP connections queued for the API server. Any more are closed.
 const GUESTS_MAX: usize = 64;
 
+/// Creates the channel that passes HTTP connections from the peer ports to the API server.
 pub fn guests() -> (Guests, mpsc::Receiver<Guest>) {
     mpsc::channel(GUESTS_MAX)
 }
 
-/// Where members listen and how they reach each other.
+/// The network over which members listen for and dial each other.
 pub struct PeerNet {
     secure: Option<Arc<Side>>,
     guests: Option<Guests>,
-    /// Listened on already, by address.
+    /// Sockets that `bind` has bound and `listen` has not yet taken over, by address.
     bound: Mutex<BTreeMap<String, Bound>>,
 }
 
 impl PeerNet {
-    /// `secure` is needed for addresses with `https://` or `unixs://`.
+    /// Creates the network. `secure` is required for `https://` and `unixs://` addresses. HTTP
+    /// connections are sent to `guests`, or closed if it is `None`.
     pub fn new(secure: Option<Arc<Side>>, guests: Option<Guests>) -> PeerNet {
         PeerNet { secure, guests, bound: Mutex::default() }
     }
 
-    /// Listens at once, so that a port in use is found before anything else is done; `listen`
-    /// takes it over. `address` as `Url::address` gives it.
+    /// Binds `address` immediately, so that a port in use is detected early in startup. A later
+    /// `listen` takes over the socket. `address` has the form that `Url::address` returns.
     pub fn bind(&self, address: &str, options: SocketOptions) -> io::Result<()> {
         let bound = sockets::bind(&place(address).0, options)?;
         self.bound().insert(address.to_string(), bound);
@@ -80,7 +82,7 @@ impl PeerNet {
     }
 }
 
-/// Where, and whether with certificates.
+/// Parses an address into its socket address and whether it uses TLS.
 fn place(address: &str) -> (Place, bool) {
     match address.split_once("://") {
         Some((scheme @ ("unix" | "unixs"), path)) => (Place::Unix(path.into()), scheme == "unixs"),
@@ -99,10 +101,10 @@ impl Net for PeerNet {
         let side = if is_secure { self.side().map(Some) } else { Ok(None) };
         let guests = self.guests.clone();
         Box::pin(async move {
-            let door = Door::new(Port::Peers, !is_secure, side?, PATIENCE);
+            let door = Door::new(Port::Peers, !is_secure, side?, HANDSHAKE_TIMEOUT);
             let acceptor = bound?.watch(&PEERS)?;
-            let porter = Arc::new(Porter { door, guests, pending: Mutex::default() });
-            Ok(Box::new(PeerListener { acceptor, porter, arriving: JoinSet::new() })
+            let admission = Arc::new(Admission { door, guests, pending: Mutex::default() });
+            Ok(Box::new(PeerListener { acceptor, admission, arriving: JoinSet::new() })
                 as Box<dyn Listener>)
         })
     }
@@ -124,12 +126,12 @@ impl Net for PeerNet {
     }
 }
 
-/// What the other end's certificate must cover.
+/// Returns the host name that the dialed server's certificate must be valid for.
 fn host(place: &Place) -> String {
     let (Place::Tcp(text) | Place::Unix(text)) = place;
     let host = text.rsplit_once(':').map_or(text.as_str(), |(host, _)| host);
     match place {
-        // A file has no name that a certificate could cover, unless it looks like one.
+        // A socket path is not a host name, unless it has the form `host:port`.
         Place::Unix(_) if host.contains('/') => "localhost".to_string(),
         _ => host.trim_matches(['[', ']']).to_string(),
     }
@@ -137,7 +139,7 @@ fn host(place: &Place) -> String {
 
 struct PeerListener {
     acceptor: Acceptor,
-    porter: Arc<Porter>,
+    admission: Arc<Admission>,
     arriving: JoinSet<Option<Connection>>,
 }
 
@@ -158,7 +160,7 @@ impl Listener for PeerListener {
                     },
                     accepted = self.acceptor.accept() => accepted?,
                 };
-                if let Some(place) = self.porter.clone().admit(&accepted) {
+                if let Some(place) = self.admission.clone().admit(&accepted) {
                     self.arriving.spawn(place.receive(accepted));
                 }
             }
@@ -166,24 +168,24 @@ impl Listener for PeerListener {
     }
 }
 
-struct Porter {
+struct Admission {
     door: Door,
     guests: Option<Guests>,
-    /// How many of each address have not said their first frame; one key for all files.
+    /// Number of pending connections per IP address. All Unix sockets share the key `None`.
     pending: Mutex<BTreeMap<Option<IpAddr>, usize>>,
 }
 
-impl Porter {
+impl Admission {
     fn pending(&self) -> std::sync::MutexGuard<'_, BTreeMap<Option<IpAddr>, usize>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn admit(self: Arc<Porter>, loose: &Loose) -> Option<Pending> {
+    fn admit(self: Arc<Admission>, loose: &Loose) -> Option<Pending> {
         let ip = loose.from.ip();
         let mut pending = self.pending();
         let all: usize = pending.values().sum();
         let own = pending.entry(ip).or_default();
-        if all >= PENDING_MAX || *own >= PENDING_OF_ONE_MAX {
+        if all >= PENDING_MAX || *own >= PENDING_PER_IP_MAX {
             if *own == 0 {
                 pending.remove(&ip);
             }
@@ -196,19 +198,19 @@ impl Porter {
         }
         *own += 1;
         drop(pending);
-        Some(Pending { porter: self, ip })
+        Some(Pending { admission: self, ip })
     }
 }
 
-/// One that has not said its first frame.
+/// A connection that has not yet sent its first frame. It counts towards the limits until dropped.
 struct Pending {
-    porter: Arc<Porter>,
+    admission: Arc<Admission>,
     ip: Option<IpAddr>,
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        let mut pending = self.porter.pending();
+        let mut pending = self.admission.pending();
         if let Some(own) = pending.get_mut(&self.ip) {
             *own -= 1;
             if *own == 0 {
@@ -221,19 +223,19 @@ impl Drop for Pending {
 impl Pending {
     async fn receive(self, loose: Loose) -> Option<Connection> {
         let from = loose.from;
-        let door = &self.porter.door;
+        let door = &self.admission.door;
         let mut guest = door.receive(loose).await?;
-        match tokio::time::timeout(PATIENCE, first(&mut guest.stream)).await {
-            Ok(First::Frame) => Some(connection(guest.stream, from.to_string())),
-            Ok(First::Http) => {
-                // Without a server, or with too many before it, there is nobody to answer.
-                if let Some(guests) = &self.porter.guests {
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preamble(&mut guest.stream)).await {
+            Ok(Preamble::Frame) => Some(connection(guest.stream, from.to_string())),
+            Ok(Preamble::Http) => {
+                // Close the connection if there is no API server or its queue is full.
+                if let Some(guests) = &self.admission.guests {
                     let _ = guests.try_send(guest);
                 }
                 None
             }
-            Ok(First::Nothing) => None,
-            Ok(First::Other) => {
+            Ok(Preamble::Nothing) => None,
+            Ok(Preamble::Other) => {
                 door.reject(from, "the connection uses neither the peer protocol nor HTTP");
                 None
             }
@@ -245,39 +247,39 @@ impl Pending {
     }
 }
 
-/// What somebody opens a connection with.
+/// The kind of data that a connection starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum First {
-    /// A whole frame that may be a greeting.
+enum Preamble {
+    /// A complete frame, which may be a peer's hello.
     Frame,
     Http,
-    /// It left.
+    /// The connection was closed first.
     Nothing,
     Other,
 }
 
-async fn first(stream: &mut Stream) -> First {
+async fn read_preamble(stream: &mut Stream) -> Preamble {
     loop {
-        if let Some(first) = judge(stream.seen()) {
+        if let Some(first) = classify(stream.seen()) {
             return first;
         }
         let before = stream.seen().len();
         match stream.look().await {
             Ok(seen) if seen.len() > before => {}
-            _ => return First::Nothing,
+            _ => return Preamble::Nothing,
         }
     }
 }
 
-/// `None` needs more bytes.
-fn judge(seen: &[u8]) -> Option<First> {
+/// Classifies the first bytes of a connection. Returns `None` if more bytes are needed.
+fn classify(seen: &[u8]) -> Option<Preamble> {
     let length = u32::from_le_bytes(*seen.first_chunk()?) as usize;
     if (1..=limits::PEER_HELLO_BYTES_MAX).contains(&length) {
-        return (seen.len() >= FRAME_HEADER_BYTES + length).then_some(First::Frame);
+        return (seen.len() >= FRAME_HEADER_BYTES + length).then_some(Preamble::Frame);
     }
-    // A method, or HTTP/2's preface.
+    // An HTTP method, or the HTTP/2 preface.
     let is_method = seen[..4].iter().all(|byte| byte.is_ascii_uppercase() || *byte == b' ');
-    Some(if is_method && seen[0] != b' ' { First::Http } else { First::Other })
+    Some(if is_method && seen[0] != b' ' { Preamble::Http } else { Preamble::Other })
 }
 
 #[cfg(test)]
@@ -288,18 +290,18 @@ mod tests {
     use bytes::BytesMut;
 
     #[test]
-    fn a_frame_is_told_from_http_and_rubbish() {
+    fn classifies_frames_http_and_garbage() {
         let mut frame = BytesMut::new();
         put_frame(&mut frame, b"hello");
         for len in 0..frame.len() {
-            assert_eq!(judge(&frame[..len]), None);
+            assert_eq!(classify(&frame[..len]), None);
         }
-        assert_eq!(judge(&frame), Some(First::Frame));
+        assert_eq!(classify(&frame), Some(Preamble::Frame));
         for text in ["GET / HTTP/1.1", "PRI * HTTP/2.0", "POST /raft", "PUT /"] {
-            assert_eq!(judge(text.as_bytes()), Some(First::Http), "{text}");
+            assert_eq!(classify(text.as_bytes()), Some(Preamble::Http), "{text}");
         }
         for other in [&b"\0\0\0\0"[..], b"hello", b"\xff\xff\xff\xff", b"    "] {
-            assert_eq!(judge(other), Some(First::Other));
+            assert_eq!(classify(other), Some(Preamble::Other));
         }
     }
 

@@ -5,7 +5,7 @@
 //! a Kubernetes pod has one for each headless Service that selects it.
 #![allow(clippy::disallowed_methods, reason = "names are looked up by the operating system")]
 
-use super::certificate::{Shown, Why};
+use super::certificate::{Shown, RejectReason};
 use crate::io::BoxFuture;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use tokio::task::JoinSet;
@@ -14,11 +14,11 @@ use tokio::task::JoinSet;
 /// one, so the program supplies a DNS client.
 pub type ReverseDns = fn(IpAddr) -> BoxFuture<Vec<String>>;
 
-pub async fn check(shown: &Shown, from: IpAddr, dns: Option<ReverseDns>) -> Result<(), Why> {
-    let is_covered = (shown.addresses.is_empty() && shown.dns_names.is_empty())
-        || shown.addresses.iter().any(|address| address.to_canonical() == from.to_canonical())
-        || (!shown.dns_names.is_empty() && resolves(&shown.dns_names, from, dns).await);
-    if is_covered { Ok(()) } else { Err(shown.not_valid_for(from.to_string())) }
+pub async fn check(summary: &Shown, from: IpAddr, dns: Option<ReverseDns>) -> Result<(), RejectReason> {
+    let is_covered = (summary.addresses.is_empty() && summary.dns_names.is_empty())
+        || summary.addresses.iter().any(|address| address.to_canonical() == from.to_canonical())
+        || (!summary.dns_names.is_empty() && resolves(&summary.dns_names, from, dns).await);
+    if is_covered { Ok(()) } else { Err(summary.not_valid_for(from.to_string())) }
 }
 
 async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bool {
@@ -36,10 +36,10 @@ async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bo
             addresses.is_ok_and(|mut all| all.any(|it| it.ip().to_canonical() == from))
         })
     });
-    // As in Go, DNS is not asked about an address that the hosts file lists.
+    // As in Go, skip reverse DNS for an address that the hosts file lists.
     if listed.is_empty() {
         let owned = names.to_vec();
-        // The C library may have further sources (nsswitch.conf).
+        // The C library may use other sources too (nsswitch.conf).
         lookups.spawn_blocking(move || {
             dns_lookup::lookup_addr(&from).is_ok_and(|name| matches_any(&owned, &[name]))
         });
@@ -56,7 +56,7 @@ async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bo
     false
 }
 
-/// Every name and alias of the address, from all of its lines.
+/// Returns every name and alias that the hosts file `text` lists for `address`.
 fn hosts_file_names(text: &str, address: IpAddr) -> Vec<String> {
     let mut names = Vec::new();
     for line in text.lines() {
@@ -69,7 +69,8 @@ fn hosts_file_names(text: &str, address: IpAddr) -> Vec<String> {
     names
 }
 
-/// Unlike in a server's certificate, a wildcard here stands for any number of labels.
+/// Whether any of the certificate's `names` matches one of `reverse_names`. Unlike in a server
+/// certificate, a wildcard matches any number of labels.
 fn matches_any(names: &[String], reverse_names: &[String]) -> bool {
     reverse_names.iter().map(|it| it.strip_suffix('.').unwrap_or(it)).any(|reverse| {
         names.iter().any(|name| match name.strip_prefix('*') {

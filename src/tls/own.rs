@@ -1,9 +1,9 @@
-//! Certificates that a member makes itself (`--auto-tls`, `--peer-auto-tls`): they hide what is
-//! said and prove nothing about who says it.
+//! Self-signed certificates for `--auto-tls` and `--peer-auto-tls`. They provide encryption but no
+//! authentication.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "files that the operator may look at, beside the store's"
+    reason = "generated certificates are written to the real file system"
 )]
 
 use super::pem::Pem;
@@ -19,8 +19,8 @@ use std::time::{Duration, SystemTime};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// `cert.pem` and `key.pem` in `dir`, made if they are missing or have expired. `hosts` are names
-/// and addresses.
+/// Returns the paths of `cert.pem` and `key.pem` in `dir`, and generates the files if they are
+/// missing or expired. `hosts` may contain DNS names and IP addresses.
 pub fn certificate(dir: &Path, hosts: &[String], years: u32) -> Result<(PathBuf, PathBuf), String> {
     let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     if is_good(&certificate) && key.exists() {
@@ -51,7 +51,7 @@ fn is_good(path: &Path) -> bool {
     certificate.is_some_and(|it| (it.not_before..=it.not_after).contains(&now))
 }
 
-/// Certificate and key, in PEM.
+/// Generates a self-signed certificate and its key, both in PEM format.
 fn make(hosts: &[String], years: u32) -> Result<(String, String), rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     let mut name = DistinguishedName::new();

@@ -12,7 +12,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub struct Block {
     pub label: String,
     pub der: Vec<u8>,
-    /// Whether the content is protected by a passphrase, in PKCS#8's way or in OpenSSL's.
+    /// Whether the content is protected by a passphrase, in the PKCS#8 or legacy OpenSSL format.
     pub is_encrypted: bool,
 }
 
@@ -50,7 +50,8 @@ impl Pem {
         pem
     }
 
-    /// The error for a file that lacks the `wanted` kind of block. It says what is there instead.
+    /// Builds the error for a file that lacks a `wanted` block, describing what it contains
+    /// instead.
     pub fn missing(&self, wanted: &str) -> String {
         let mut labels: Vec<&str> = self.blocks.iter().map(|block| block.label.as_str()).collect();
         labels.dedup();

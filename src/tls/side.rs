@@ -1,12 +1,11 @@
-//! One side of a member, its clients' ports or its peers': handshakes with the certificates in
-//! force, and the line in the log for each that fails.
-#![allow(clippy::disallowed_methods, reason = "who is refused is waited for in real time")]
+//! Runs TLS handshakes for a member's client ports or peer ports, and logs those that fail.
+#![allow(clippy::disallowed_methods, reason = "the linger timeout uses the real clock")]
 
 use super::TlsOptions;
-use super::certificate::{Shown, Why};
+use super::certificate::{Shown, RejectReason};
 use super::files::{Files, Material};
 use super::stream::{Ahead, Guest, Secure, Stream, as_go_says};
-use super::verify::{Refused, Rules, Verifier};
+use super::verify::{Rejection, Rules, Verifier};
 use super::x509::Usage;
 use super::{ReverseDns, origin, suites};
 use crate::io::Lines;
@@ -23,30 +22,34 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// Sessions of clients that know no tickets.
+/// Size of the session cache, for clients that do not support session tickets.
 const SESSIONS_MAX: usize = 1024;
-/// Bytes that a refused client may still send before its connection is closed: closing with unread
-/// bytes would take back the refusal that is on its way.
+/// Maximum number of bytes to drain from a rejected client before closing. Closing with unread data
+/// would reset the connection and could discard the error sent to the client.
 const LINGER_BYTES: usize = 64 << 10;
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Whose ports these are.
+/// The kind of port that a connection uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
+    /// A port for clients.
     Clients,
+    /// A port for other members.
     Peers,
 }
 
-/// What the files say, ready to be used.
+/// The TLS state built from one version of the certificate files. A reload replaces it.
 #[derive(Debug)]
 pub struct InForce {
+    /// The certificates and the rules for verifying the other end.
     pub rules: Arc<Rules>,
-    /// With the files change the tickets: nobody comes back by an old one.
+    /// Issues session tickets. A reload replaces it, so that old tickets cannot resume a session.
     tickets: Option<Arc<dyn ProducesTickets>>,
     sessions: Arc<dyn StoresServerSessions>,
 }
 
 impl InForce {
+    /// Builds the state from loaded files, with new ticket keys and an empty session cache.
     pub fn new(
         options: &TlsOptions,
         _provider: &Arc<CryptoProvider>,
@@ -54,13 +57,15 @@ impl InForce {
     ) -> Result<InForce, String> {
         Ok(InForce {
             rules: Arc::new(Rules::new(options, material)),
-            // Without them every connection is a full handshake.
+            // If tickets are unavailable, only the session cache can avoid full handshakes.
             tickets: ring::Ticketer::new().ok(),
             sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
         })
     }
 }
 
+/// The TLS context of a member's client ports or peer ports. It accepts and dials connections, and
+/// reloads the certificate files when they change.
 #[derive(Debug)]
 pub struct Side {
     port: Port,
@@ -73,7 +78,8 @@ pub struct Side {
 }
 
 impl Side {
-    /// Reads the certificates. The error is one line that names the file or the flag.
+    /// Validates `options` and loads the certificates. An error is one line that names the file or
+    /// flag.
     pub fn open(options: &TlsOptions, port: Port) -> Result<Arc<Side>, String> {
         Side::open_with_reverse_dns(options, port, None)
     }
@@ -107,11 +113,11 @@ impl Side {
         Ok(Arc::new(Side { port, options, provider, versions, files, lines, reverse_dns }))
     }
 
-    /// The server's half of a handshake. Whoever is refused is told, and so is the log.
+    /// Runs the server side of a handshake. On failure, logs the reason and returns `None`.
     pub async fn accept(&self, socket: Ahead<Socket>, from: Origin) -> Option<Guest> {
-        let in_force = self.files.current();
-        let verifier = Verifier::new(in_force.rules.clone(), "");
-        let config = match self.server_config(&in_force, verifier.clone()) {
+        let active = self.files.current();
+        let verifier = Verifier::new(active.rules.clone(), "");
+        let config = match self.server_config(&active, verifier.clone()) {
             Ok(config) => TlsAcceptor::from(Arc::new(config)),
             Err(error) => {
                 self.reject(from, &Shown::default(), &error);
@@ -122,10 +128,10 @@ impl Side {
             Ok(stream) => stream,
             Err((error, socket)) => {
                 match verifier.refused() {
-                    Some(Refused { shown, why }) => self.reject(from, shown, &why.to_string()),
-                    // Somebody looked whether the port is open.
+                    Some(Rejection { summary, why }) => self.reject(from, summary, &why.to_string()),
+                    // The client only probed whether the port is open.
                     None if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                    None => self.reject(from, &Shown::default(), &in_words(error)),
+                    None => self.reject(from, &Shown::default(), &describe_handshake_error(error)),
                 }
                 linger(socket).await;
                 return None;
@@ -136,40 +142,40 @@ impl Side {
         let leaf = match verifier.leaf() {
             Some(leaf) => Ok(Some(leaf.clone())),
             // A resumed session: its chain may have expired since the first handshake.
-            None if in_force.rules.requires_client_certificate() => {
+            None if active.rules.requires_client_certificate() => {
                 let chain = session.peer_certificates().unwrap_or_default();
                 let chain: Vec<&[u8]> = chain.iter().map(AsRef::as_ref).collect();
-                in_force.rules.check(&chain, Usage::Client, UnixTime::now()).map(Some)
+                active.rules.check(&chain, Usage::Client, UnixTime::now()).map(Some)
             }
             None => Ok(None),
         };
-        let shown = leaf.as_ref().ok().and_then(Option::as_deref).map(Shown::of);
+        let summary = leaf.as_ref().ok().and_then(Option::as_deref).map(Shown::of);
         let mut verdict = leaf.map(drop);
         if self.port == Port::Peers
             && !self.options.skip_client_san_verification
-            && let (Ok(()), Some(shown), Some(ip)) = (&verdict, &shown, from.ip())
+            && let (Ok(()), Some(summary), Some(ip)) = (&verdict, &summary, from.ip())
         {
-            let covered = origin::check(shown, ip, self.reverse_dns).await;
-            verdict = covered.map_err(|why| Box::new(Refused { shown: shown.clone(), why }));
+            let covered = origin::check(summary, ip, self.reverse_dns).await;
+            verdict = covered.map_err(|why| Box::new(Rejection { summary: summary.clone(), why }));
         }
         if let Err(refused) = verdict {
-            self.reject(from, &refused.shown, &refused.why.to_string());
+            self.reject(from, &refused.summary, &refused.why.to_string());
             linger(stream).await;
             return None;
         }
         let stream = Stream::Secure(Box::new(Ahead::new(Secure::from(stream))));
-        // As in etcd: users are told by certificates only where those are asked for by name.
+        // As in etcd, the common name identifies a user only with `--client-cert-auth`.
         let names = self.port == Port::Clients && self.options.client_cert_auth;
-        let common_name = shown.filter(|_| names).map(|shown| shown.common_name);
+        let common_name = summary.filter(|_| names).map(|summary| summary.common_name);
         Some(Guest { stream, common_name, server_name })
     }
 
     fn server_config(
         &self,
-        force: &InForce,
+        active: &InForce,
         verifier: Arc<Verifier>,
     ) -> Result<ServerConfig, String> {
-        let pair = force.rules.material().server.clone();
+        let pair = active.rules.material().server.clone();
         let pair = pair.ok_or("tls: this port has no certificate")?;
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.versions)
@@ -177,19 +183,19 @@ impl Side {
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        config.session_storage = force.sessions.clone();
-        if let Some(tickets) = &force.tickets {
+        config.session_storage = active.sessions.clone();
+        if let Some(tickets) = &active.tickets {
             config.ticketer = tickets.clone();
         }
         Ok(config)
     }
 
-    /// The dialer's half. `host` is what the other end's certificate must cover.
+    /// Runs the client side of a handshake. The server's certificate must be valid for `host`.
     pub async fn dial(&self, socket: Socket, host: &str) -> io::Result<Stream> {
-        let in_force = self.files.current();
+        let active = self.files.current();
         // The zone of an IPv6 address is not part of any certificate.
         let host = host.split('%').next().unwrap_or(host);
-        let verifier = Verifier::new(in_force.rules.clone(), host);
+        let verifier = Verifier::new(active.rules.clone(), host);
         // The name is only for SNI. With an address, rustls sends none.
         let name = ServerName::try_from(host.to_string());
         let name = name.unwrap_or_else(|_| Ipv4Addr::UNSPECIFIED.into());
@@ -198,7 +204,7 @@ impl Side {
             .map_err(io::Error::other)?
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone());
-        let mut config = match &in_force.rules.material().client {
+        let mut config = match &active.rules.material().client {
             Some(pair) => {
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.clone())))
             }
@@ -215,16 +221,16 @@ impl Side {
             }
             Err(error) => error,
         };
-        let Some(Refused { shown, why }) = verifier.refused() else {
+        let Some(Rejection { summary, why }) = verifier.refused() else {
             return Err(as_go_says(error));
         };
         let why = why.to_string();
         if let Some(left_out) = self.lines.due(&format!("{host} {why}")) {
             tracing::warn!(
                 "remote-host" = host,
-                subject = shown.subject,
-                serial = shown.serial,
-                issuer = shown.issuer,
+                subject = summary.subject,
+                serial = summary.serial,
+                issuer = summary.issuer,
                 error = why,
                 "left-out" = left_out,
                 "refused the certificate of a remote peer"
@@ -233,29 +239,31 @@ impl Side {
         Err(io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
-    /// The line for somebody who was not let in; one of a kind at a time.
-    pub fn reject(&self, from: Origin, shown: &Shown, error: &str) {
-        reject(&self.lines, self.port, from, shown, error);
+    /// Logs a rejected connection, with rate limiting.
+    pub fn reject(&self, from: Origin, summary: &Shown, error: &str) {
+        reject(&self.lines, self.port, from, summary, error);
     }
 }
 
-pub fn reject(lines: &Lines, port: Port, from: Origin, shown: &Shown, error: &str) {
+/// Logs a rejected connection. `lines` rate-limits messages that have the same IP address,
+/// certificate serial number and error.
+pub fn reject(lines: &Lines, port: Port, from: Origin, summary: &Shown, error: &str) {
     let ip = from.ip().map_or(String::new(), |ip| ip.to_string());
-    let Some(left_out) = lines.due(&format!("{ip} {} {error}", shown.serial)) else { return };
+    let Some(left_out) = lines.due(&format!("{ip} {} {error}", summary.serial)) else { return };
     let message = match port {
         Port::Clients => "rejected connection on client endpoint",
         Port::Peers => "rejected connection on peer endpoint",
     };
-    if shown.serial.is_empty() {
+    if summary.serial.is_empty() {
         tracing::warn!("remote-addr" = %from, error, "left-out" = left_out, "{message}");
     } else {
         tracing::warn!(
             "remote-addr" = %from,
-            subject = shown.subject,
-            serial = shown.serial,
-            issuer = shown.issuer,
-            "ip-addresses" = ?shown.addresses,
-            "dns-names" = ?shown.dns_names,
+            subject = summary.subject,
+            serial = summary.serial,
+            issuer = summary.issuer,
+            "ip-addresses" = ?summary.addresses,
+            "dns-names" = ?summary.dns_names,
             error,
             "left-out" = left_out,
             "{message}"
@@ -263,16 +271,16 @@ pub fn reject(lines: &Lines, port: Port, from: Origin, shown: &Shown, error: &st
     }
 }
 
-fn in_words(error: io::Error) -> String {
+fn describe_handshake_error(error: io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
-        Some(rustls::Error::NoCertificatesPresented) => Why::NoneShown.to_string(),
+        Some(rustls::Error::NoCertificatesPresented) => RejectReason::NoCertificate.to_string(),
         _ => as_go_says(error).to_string(),
     }
 }
 
-/// Lets a last word arrive: says that nothing more comes, and reads for a moment what is still on
-/// its way.
+/// Closes a stream so that the last data sent still arrives: shuts down the write side, then drains
+/// incoming data for a moment.
 pub async fn linger<S>(mut stream: S)
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,

@@ -1,5 +1,4 @@
-//! Connections as the ports hand them on: plain or with certificates, and with the bytes that
-//! were read to find out which.
+//! Established connections, plain or TLS, including the bytes already read to detect the protocol.
 
 use crate::io::sockets::Socket;
 use bytes::{Buf as _, BytesMut};
@@ -8,29 +7,31 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf};
 
-/// A stream of which a part has been looked at; that part is read first.
+/// A stream that supports peeking. Reads return the peeked bytes first.
 #[derive(Debug)]
 pub struct Ahead<S> {
     seen: BytesMut,
     stream: S,
 }
 
-/// Room for what is looked at: the first request of a client, mostly.
-const LOOK_BYTES: usize = 4 << 10;
+/// Buffer space reserved for each peek, which usually receives the client's first request.
+const PEEK_BYTES: usize = 4 << 10;
 
 impl<S: AsyncRead + Unpin> Ahead<S> {
+    /// Wraps `stream`, with nothing peeked yet.
     pub fn new(stream: S) -> Ahead<S> {
         Ahead { seen: BytesMut::new(), stream }
     }
 
-    /// Waits for more bytes and returns all that have been seen and not read; as many as before
-    /// when the stream has ended.
+    /// Waits for more bytes, and returns all bytes that have been peeked but not yet read. At the
+    /// end of the stream, the result is no longer than before.
     pub async fn look(&mut self) -> io::Result<&[u8]> {
-        self.seen.reserve(LOOK_BYTES);
+        self.seen.reserve(PEEK_BYTES);
         self.stream.read_buf(&mut self.seen).await?;
         Ok(&self.seen)
     }
 
+    /// Returns the bytes that have been peeked but not yet read.
     pub fn seen(&self) -> &[u8] {
         &self.seen
     }
@@ -49,7 +50,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Ahead<S> {
         buf.put_slice(&self.seen[..len]);
         self.seen.advance(len);
         if self.seen.is_empty() {
-            // Idle connections are many.
+            // Free the buffer, because there may be many idle connections.
             self.seen = BytesMut::new();
         }
         Poll::Ready(Ok(()))
@@ -82,19 +83,22 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Ahead<S> {
     }
 }
 
-/// A connection that has been let in.
+/// The byte stream of an established connection.
 #[derive(Debug)]
 pub enum Stream {
+    /// A plain-text socket.
     Plain(Ahead<Socket>),
+    /// A TLS connection whose handshake is complete.
     Secure(Box<Ahead<Secure>>),
-    /// Carried by another one.
+    /// An in-memory stream that is tunnelled through another connection.
     Inside(Ahead<DuplexStream>),
 }
 
-/// Either end of a connection with certificates.
+/// The client or server end of a TLS connection.
 pub type Secure = tokio_rustls::TlsStream<Ahead<Socket>>;
 
 impl Stream {
+    /// Waits for more bytes without consuming them; see [`Ahead::look`].
     pub async fn look(&mut self) -> io::Result<&[u8]> {
         match self {
             Stream::Plain(stream) => stream.look().await,
@@ -102,6 +106,7 @@ impl Stream {
             Stream::Secure(stream) => stream.look().await,
         }
     }
+    /// Returns the bytes that have been peeked but not yet read.
     pub fn seen(&self) -> &[u8] {
         match self {
             Stream::Plain(stream) => stream.seen(),
@@ -121,7 +126,7 @@ impl AsyncRead for Stream {
             Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
             Stream::Inside(stream) => Pin::new(stream).poll_read(cx, buf),
             Stream::Secure(stream) => match ready!(Pin::new(&mut **stream).poll_read(cx, buf)) {
-                // Closed without TLS's farewell: frames and requests know their own lengths.
+                // Treat a missing close_notify as EOF. Frames and requests carry their own lengths.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
                 other => Poll::Ready(other.map_err(as_go_says)),
             },
@@ -171,17 +176,18 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// Who has been let in, and how.
+/// An accepted connection, with the names from its TLS handshake.
 #[derive(Debug)]
 pub struct Guest {
+    /// The connection's byte stream.
     pub stream: Stream,
-    /// The common name of the certificate that was shown and verified.
+    /// The common name of the verified client certificate, if client certificate auth is enabled.
     pub common_name: Option<String>,
-    /// Whom the caller wanted to reach, if it said so in its handshake.
+    /// The server name that the client requested through SNI, if any.
     pub server_name: Option<String>,
 }
 
-/// Rewrites an error of rustls in plain words, using Go's where operators know them.
+/// Rewrites a rustls error in plain words, using Go's wording where etcd operators know it.
 pub fn as_go_says(error: io::Error) -> io::Error {
     use rustls::AlertDescription as Alert;
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());

@@ -1,4 +1,4 @@
-//! Versions and cipher suites by the names that etcd takes: Go's.
+//! Selects TLS versions and cipher suites by their names in Go, which etcd's flags use.
 
 use super::TlsOptions;
 use super::handshake::Secp521r1;
@@ -6,7 +6,7 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
 use std::sync::Arc;
 
-/// What Go knows and rustls refuses to speak: without forward secrecy, or with CBC or RC4.
+/// Suites that Go supports but rustls does not: those without forward secrecy, or with CBC or RC4.
 const WEAK: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
@@ -26,7 +26,7 @@ const WEAK: [&str; 16] = [
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
 ];
 
-/// The versions that the options allow, newest first.
+/// Returns the TLS versions that `options` allow, newest first.
 pub fn versions(options: &TlsOptions) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
     let number = |name: &str, otherwise: u16| match name {
         "" => Ok(otherwise),
@@ -48,8 +48,8 @@ pub fn versions(options: &TlsOptions) -> Result<Vec<&'static SupportedProtocolVe
     Ok(all.into_iter().filter(|(n, _)| (min..=max).contains(n)).map(|(_, v)| v).collect())
 }
 
-/// The cryptography, with the suites that are named. As in Go, the names choose among those of
-/// TLS 1.2; those of TLS 1.3 are all good.
+/// Builds the crypto provider with the configured cipher suites. As in Go, the list restricts only
+/// TLS 1.2, and all TLS 1.3 suites stay enabled.
 pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
     #[expect(deprecated, reason = "warns of what it lacks: key exchange after quantum computers")]
     let mut provider = ring::default_provider();
@@ -86,7 +86,8 @@ pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
     Ok(Arc::new(provider))
 }
 
-/// rustls names suites as Go does, but for those of TLS 1.3 and the ending of ChaCha's.
+/// Whether Go calls `suite` by `name`. rustls uses the same names, except for its `TLS13_` prefix
+/// and for the `_SHA256` suffix of the ChaCha suites, which is optional in Go.
 fn is_named(suite: &SupportedCipherSuite, name: &str) -> bool {
     let own = format!("{:?}", suite.suite());
     let own = own.replace("TLS13_", "TLS_");

@@ -1,5 +1,5 @@
-//! Two members' nets on loopback. Who is refused and how the log tells it is tested with the whole
-//! server (`tests/it/tls.rs`).
+//! Tests of `PeerNet` over loopback. Rejections and their log output are tested with the whole
+//! server, in `tests/it/tls.rs`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets and files")]
 
 use super::net::guests;
@@ -28,8 +28,8 @@ impl Drop for Folder {
     }
 }
 
-/// With a certificate that it made itself.
-fn own(folder: &Folder) -> Arc<Side> {
+/// Returns a peer TLS context with a self-signed certificate.
+fn self_signed(folder: &Folder) -> Arc<Side> {
     let options = TlsOptions { auto: true, self_signed_years: 1, ..TlsOptions::default() };
     let options = options.resolve(&folder.0, &["127.0.0.1".to_string()]).expect("a certificate");
     Side::open(&options, Port::Peers).expect("it was just made")
@@ -41,7 +41,7 @@ fn frame() -> Bytes {
     frame.freeze()
 }
 
-/// Listens, and says where one dials.
+/// Listens on a free port, and returns the listener and the address to dial.
 async fn listen(net: &PeerNet, scheme: &str) -> (Box<dyn Listener>, String) {
     let listener = net.listen(format!("{scheme}127.0.0.1:0")).await.expect("a free port");
     let address = format!("{scheme}{}", listener.local_addr());
@@ -50,7 +50,7 @@ async fn listen(net: &PeerNet, scheme: &str) -> (Box<dyn Listener>, String) {
 
 async fn says_hello(net: &PeerNet, listener: &mut dyn Listener, address: String) {
     let dialing = net.dial(address);
-    // A handshake needs both ends at once.
+    // Dial in a separate task, because a handshake needs both ends to run concurrently.
     let dialing = tokio::spawn(async move {
         let mut dialed = dialing.await.expect("it listens");
         dialed.writer.write_all(frame()).await.expect("sent");
@@ -67,7 +67,7 @@ async fn says_hello(net: &PeerNet, listener: &mut dyn Listener, address: String)
     let mut back = BytesMut::new();
     dialed.reader.read(&mut back).await.expect("it arrives");
     assert_eq!(&back[..], b"back");
-    // An end without a word of TLS is an end like any other.
+    // A close without a TLS close_notify reads as a normal EOF.
     drop(accepted);
     assert_eq!(dialed.reader.read(&mut back).await.expect("no error"), 0);
 }
@@ -75,7 +75,7 @@ async fn says_hello(net: &PeerNet, listener: &mut dyn Listener, address: String)
 #[tokio::test]
 async fn members_reach_each_other_over_every_scheme() {
     let folder = Folder::new("schemes");
-    let net = PeerNet::new(Some(own(&folder)), None);
+    let net = PeerNet::new(Some(self_signed(&folder)), None);
     for scheme in ["", "https://"] {
         let (mut listener, address) = listen(&net, scheme).await;
         says_hello(&net, &mut *listener, address).await;
@@ -104,8 +104,8 @@ async fn a_port_in_use_is_found_before_it_is_needed() {
 }
 
 #[tokio::test]
-async fn who_speaks_http_is_handed_on_and_silence_holds_nobody_up() {
-    let (sender, mut strangers) = guests();
+async fn http_is_forwarded_and_idle_connections_block_nothing() {
+    let (sender, mut http_connections) = guests();
     let net = PeerNet::new(None, Some(sender));
     let (mut listener, address) = listen(&net, "").await;
     let connect = async || tokio::net::TcpStream::connect(&address).await.expect("it listens");
@@ -118,8 +118,8 @@ async fn who_speaks_http_is_handed_on_and_silence_holds_nobody_up() {
     says_hello(&net, &mut *listener, address.clone()).await;
     let accepting = async { listener.accept().await.map(drop) };
     let mut guest = crate::io::biased_select! {
-        guest = strangers.recv() => guest.expect("handed on"),
-        _ = accepting => panic!("nobody else says a frame"),
+        guest = http_connections.recv() => guest.expect("handed on"),
+        _ = accepting => panic!("no other connection sends a frame"),
     };
     let mut line = [0; 12];
     guest.stream.read_exact(&mut line).await.expect("what it said is still there");
@@ -127,7 +127,7 @@ async fn who_speaks_http_is_handed_on_and_silence_holds_nobody_up() {
 }
 
 #[tokio::test]
-async fn an_address_holds_few_places_before_it_has_said_who_it_is() {
+async fn pending_connections_are_limited_per_address() {
     let net = PeerNet::new(None, None);
     let (mut listener, address) = listen(&net, "").await;
     let task = tokio::spawn(async move { while listener.accept().await.is_ok() {} });
@@ -135,7 +135,7 @@ async fn an_address_holds_few_places_before_it_has_said_who_it_is() {
     for _ in 0..100 {
         silent.push(tokio::net::TcpStream::connect(&address).await.expect("it listens"));
     }
-    // The last ones are closed at once, long before anybody's patience ends.
+    // Connections over the limit are closed immediately, well before the handshake timeout.
     let mut last = silent.pop().expect("some");
     let mut nothing = [0; 1];
     let read = tokio::time::timeout(Duration::from_secs(4), last.read(&mut nothing)).await;

@@ -1,9 +1,10 @@
 //! Decides whether the certificate of the other end is accepted.
 //!
-//! `x509` verifies the chain. On top of that come etcd's own checks, revoked serial numbers and
-//! allowed names. A refusal is kept for the log, because rustls reports only the kind of error.
+//! `x509` verifies the chain, and this module adds etcd's checks for revoked serial numbers and
+//! allowed names. The reason for a rejection is saved for log output, because rustls reports only
+//! the kind of error.
 
-use super::certificate::{Shown, Why};
+use super::certificate::{Shown, RejectReason};
 use super::files::Material;
 use super::x509::{Certificate, Usage, chain};
 use super::{TlsOptions, handshake};
@@ -19,21 +20,24 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-/// Go's limit for the keys in a presented chain, which cost time before anything is proven.
+/// Go's limit on RSA keys in a presented chain, which an unauthenticated client could otherwise use
+/// to waste CPU time.
 const PRESENTED_RSA_BITS_MAX: usize = 8192;
 /// The cache of accepted chains is emptied when it has this many entries.
 const ACCEPTED_MAX: usize = 1024;
 
-/// A certificate that was refused, and why.
+/// A rejected certificate and the reason for rejecting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    pub shown: Shown,
-    pub why: Why,
+pub struct Rejection {
+    /// A summary of the certificate.
+    pub summary: Shown,
+    /// The reason for the rejection.
+    pub why: RejectReason,
 }
 
-impl Refused {
-    fn new(leaf: Option<&Certificate>, why: Why) -> Box<Refused> {
-        Box::new(Refused { shown: leaf.map(Shown::of).unwrap_or_default(), why })
+impl Rejection {
+    fn new(leaf: Option<&Certificate>, why: RejectReason) -> Box<Rejection> {
+        Box::new(Rejection { summary: leaf.map(Shown::of).unwrap_or_default(), why })
     }
 }
 
@@ -44,28 +48,32 @@ struct Accepted {
     period: RangeInclusive<i64>,
 }
 
-/// What a chain is checked with: the same for every connection until files change.
+/// The certificates and options for verifying chains. All connections share them until a reload.
 #[derive(Debug)]
 pub struct Rules {
     options: TlsOptions,
     material: Material,
     /// The subjects of the trusted CAs, which help a client to choose its certificate.
     hints: Vec<DistinguishedName>,
-    /// By the hash of role and chain. It lets a resumed session be checked in full at little cost.
+    /// Cache of accepted chains, keyed by a hash of the usage and the chain. It makes the full
+    /// check of a resumed session cheap.
     accepted: Mutex<BTreeMap<Vec<u8>, Accepted>>,
 }
 
 impl Rules {
+    /// Creates the rules from the options and the loaded files.
     pub fn new(options: &TlsOptions, material: Material) -> Rules {
         let trusted = material.trusted.iter().flatten();
         let hints = trusted.map(|it| it.subject.der.clone().into()).collect();
         Rules { options: options.clone(), material, hints, accepted: Mutex::default() }
     }
 
+    /// Returns the loaded certificates, keys and revocation list.
     pub fn material(&self) -> &Material {
         &self.material
     }
 
+    /// Whether clients must present a certificate. As in etcd, a trusted CA file implies this.
     pub fn requires_client_certificate(&self) -> bool {
         self.options.client_cert_auth || self.options.trusted_ca_file.is_some()
     }
@@ -76,7 +84,7 @@ impl Rules {
         presented: &[&[u8]],
         usage: Usage,
         now: UnixTime,
-    ) -> Result<Arc<Certificate>, Box<Refused>> {
+    ) -> Result<Arc<Certificate>, Box<Rejection>> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let mut hash = digest::Context::new(&digest::SHA256);
         hash.update(&[usage as u8]);
@@ -90,10 +98,10 @@ impl Rules {
             return Ok(known.leaf.clone());
         }
 
-        let first = presented.first().ok_or_else(|| Refused::new(None, Why::NoneShown))?;
-        let leaf = Certificate::parse(first).map_err(|it| Refused::new(None, Why::Invalid(it)))?;
+        let first = presented.first().ok_or_else(|| Rejection::new(None, RejectReason::NoCertificate))?;
+        let leaf = Certificate::parse(first).map_err(|it| Rejection::new(None, RejectReason::Invalid(it)))?;
         let period = self.verify(&leaf, &presented[1..], usage, now);
-        let period = period.map_err(|why| Refused::new(Some(&leaf), why))?;
+        let period = period.map_err(|why| Rejection::new(Some(&leaf), why))?;
         let leaf = Arc::new(leaf);
         let mut cache = cache();
         if cache.len() >= ACCEPTED_MAX {
@@ -109,31 +117,31 @@ impl Rules {
         rest: &[&[u8]],
         usage: Usage,
         now: i64,
-    ) -> Result<RangeInclusive<i64>, Why> {
+    ) -> Result<RangeInclusive<i64>, RejectReason> {
         let rest: Result<Vec<_>, _> = rest.iter().map(|der| Certificate::parse(der)).collect();
         let rest =
-            rest.map_err(|error| Why::Invalid(format!("the certificate chain has a {error}")))?;
+            rest.map_err(|error| RejectReason::Invalid(format!("the certificate chain has a {error}")))?;
         let presented = || std::iter::once(leaf).chain(&rest);
-        leaf.public_key.as_ref().map_err(|error| Why::Invalid(error.clone()))?;
+        leaf.public_key.as_ref().map_err(|error| RejectReason::Invalid(error.clone()))?;
         let largest = presented().filter_map(|it| it.public_key.as_ref().ok()?.rsa_bits()).max();
         if let Some(bits) = largest.filter(|bits| *bits > PRESENTED_RSA_BITS_MAX) {
-            return Err(Why::Invalid(format!(
+            return Err(RejectReason::Invalid(format!(
                 "the certificate chain has an RSA key of {bits} bits; the maximum is \
                  {PRESENTED_RSA_BITS_MAX}"
             )));
         }
         let period = chain::verify(leaf, &rest, self.material.trusted(), usage, now)?;
         if presented().any(|it| self.material.revoked.contains(&it.serial)) {
-            return Err(Why::Revoked);
+            return Err(RejectReason::Revoked);
         }
         let (names, hosts) = (&self.options.allowed_cns, &self.options.allowed_hostnames);
         let is_allowed = (names.is_empty() || names.contains(&leaf.subject.common_name))
             && (hosts.is_empty() || hosts.iter().any(|host| leaf.is_valid_for(host)));
-        if is_allowed { Ok(period) } else { Err(Why::NotAllowed) }
+        if is_allowed { Ok(period) } else { Err(RejectReason::NotAllowed) }
     }
 }
 
-/// The verifier of one connection, of either end.
+/// Verifies the other end's certificate for one connection, as client or as server.
 #[derive(Debug)]
 pub struct Verifier {
     rules: Arc<Rules>,
@@ -141,7 +149,7 @@ pub struct Verifier {
     /// every name that Go matches.
     host: String,
     leaf: OnceLock<Arc<Certificate>>,
-    refused: OnceLock<Box<Refused>>,
+    refused: OnceLock<Box<Rejection>>,
 }
 
 impl Verifier {
@@ -156,12 +164,12 @@ impl Verifier {
     }
 
     /// The refusal, if the handshake failed because of the other end's certificate.
-    pub fn refused(&self) -> Option<&Refused> {
+    pub fn refused(&self) -> Option<&Rejection> {
         self.refused.get().map(|refused| &**refused)
     }
 
     /// Records the verdict. The error selects the alert that the other end receives.
-    fn record(&self, verdict: Result<Arc<Certificate>, Box<Refused>>) -> Result<(), Error> {
+    fn record(&self, verdict: Result<Arc<Certificate>, Box<Rejection>>) -> Result<(), Error> {
         let refused = match verdict {
             Ok(leaf) => {
                 self.leaf.get_or_init(|| leaf);
@@ -170,12 +178,12 @@ impl Verifier {
             Err(refused) => self.refused.get_or_init(|| refused),
         };
         Err(Error::from(match refused.why {
-            Why::Revoked => CertificateError::Revoked,
-            Why::Expired { .. } | Why::NotYet { .. } => CertificateError::Expired,
-            Why::UnknownAuthority | Why::OtherKey { .. } | Why::Issuer { .. } => {
+            RejectReason::Revoked => CertificateError::Revoked,
+            RejectReason::Expired { .. } | RejectReason::NotYetValid { .. } => CertificateError::Expired,
+            RejectReason::UnknownAuthority | RejectReason::IssuerKeyMismatch { .. } | RejectReason::Issuer { .. } => {
                 CertificateError::UnknownIssuer
             }
-            // "bad certificate", which is what Go sends.
+            // This produces the alert "bad certificate", which is what Go sends.
             _ => CertificateError::NotValidForName,
         }))
     }
@@ -187,17 +195,17 @@ impl Verifier {
         certificate: &[u8],
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        // rustls has the chain verified before it asks for this.
+        // rustls verifies the chain before the signature, so the leaf has been recorded.
         let leaf = self.leaf().filter(|leaf| leaf.der == certificate);
         let leaf = leaf.ok_or(CertificateError::ApplicationVerificationFailure)?;
         let key = leaf.public_key.as_ref().map_err(|_| CertificateError::BadEncoding)?;
         handshake::verify(version, key, message, signed).inspect_err(|_| {
-            let why = Why::Invalid(
+            let why = RejectReason::Invalid(
                 "the TLS handshake is not signed with the private key that belongs to the \
                      certificate"
                     .to_string(),
             );
-            self.refused.get_or_init(|| Refused::new(Some(leaf), why));
+            self.refused.get_or_init(|| Rejection::new(Some(leaf), why));
         })?;
         Ok(HandshakeSignatureValid::assertion())
     }
@@ -257,7 +265,7 @@ impl ServerCertVerifier for Verifier {
             // Self-signed certificates of other members cannot be verified.
             let leaf = Certificate::parse(end_entity);
             let usable = leaf.and_then(|leaf| leaf.public_key.clone().map(|_| Arc::new(leaf)));
-            usable.map_err(|error| Refused::new(None, Why::Invalid(error)))
+            usable.map_err(|error| Rejection::new(None, RejectReason::Invalid(error)))
         } else {
             let checked =
                 self.rules.check(&presented(end_entity, intermediates), Usage::Server, now);
@@ -265,7 +273,7 @@ impl ServerCertVerifier for Verifier {
                 true => Ok(leaf),
                 false => {
                     let why = Shown::of(&leaf).not_valid_for(self.host.clone());
-                    Err(Refused::new(Some(&leaf), why))
+                    Err(Rejection::new(Some(&leaf), why))
                 }
             })
         };

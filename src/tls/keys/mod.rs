@@ -1,7 +1,7 @@
-//! Public and private keys in the forms that Go reads, for TLS and for signed tokens.
+//! Public and private keys in the formats that Go reads, for TLS and for signed tokens.
 //!
-//! ring does the work wherever it can, because it is the fastest. The RustCrypto crates cover the
-//! rest: P-521, SHA-512 with the other curves, and RSA keys of unusual size, exponent or shape.
+//! ring is used wherever possible, because it is the fastest. The RustCrypto crates cover the rest:
+//! P-521, SHA-512 with the other curves, and RSA keys of unusual size, exponent or shape.
 
 /// Evaluates `$body` with `$module` naming the RustCrypto crate of a curve.
 macro_rules! with_curve {
@@ -52,7 +52,8 @@ pub use public::PublicKey;
 use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier};
 use std::ops::RangeInclusive;
 
-/// Go refuses smaller keys. It has no upper limit; this one bounds the cost of a signature.
+/// Accepted RSA key sizes. The minimum is Go's. Go has no maximum, but this one bounds the cost of
+/// a signature.
 const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,11 +86,11 @@ impl Hash {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
     RsaPkcs1(Hash),
-    /// The salt is as long as the hash.
+    /// RSA-PSS with a salt as long as the hash.
     RsaPss(Hash),
-    /// Signs like `RsaPss` and verifies a salt of any length.
+    /// Signs like `RsaPss`, but accepts a salt of any length when verifying.
     RsaPssAnySalt(Hash),
-    /// The signature is DER-encoded.
+    /// ECDSA with a DER-encoded signature.
     Ecdsa(Hash),
     Ed25519,
 }
@@ -102,7 +103,7 @@ pub enum Curve {
 }
 
 impl Curve {
-    /// `oid` is `None` if the key spells out the parameters of its curve.
+    /// Looks up a curve by its OID, which is `None` if the key has explicit curve parameters.
     fn named(oid: Option<ObjectIdentifier>) -> Result<Curve, String> {
         let advice = "use P-256, P-384 or P-521";
         let oid = oid.ok_or_else(|| {
@@ -138,7 +139,7 @@ impl Curve {
         }
     }
 
-    /// The length of a scalar or a coordinate.
+    /// Returns the length of a scalar or a coordinate in bytes.
     pub const fn bytes(self) -> usize {
         match self {
             Curve::P256 => 32,

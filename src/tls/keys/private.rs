@@ -18,7 +18,8 @@ pub struct PrivateKey {
 
 enum Secret {
     Rsa(RsaKeyPair),
-    /// ring signs only with two primes, 2048, 3072 or 4096 bits and an exponent from 65537 up.
+    /// An RSA key that ring cannot sign with. ring requires two primes, 2048, 3072 or 4096 bits,
+    /// and an exponent of at least 65537.
     UnusualRsa(rsa::PrivateKey),
     Ecdsa(EcdsaKeyPair),
     P521(p521::ecdsa::SigningKey),
@@ -26,7 +27,8 @@ enum Secret {
 }
 
 impl PrivateKey {
-    /// Reads a key in PKCS#1, PKCS#8 or SEC 1 form. As in Go, the label does not decide which.
+    /// Reads a key in PKCS#1, PKCS#8 or SEC 1 format. As in Go, the format is detected from the
+    /// content and not from the PEM label.
     pub fn from_block(block: &Block) -> Result<PrivateKey, String> {
         if block.is_encrypted {
             return Err("the private key is encrypted; decrypt it with `openssl pkey`".to_string());
@@ -71,7 +73,8 @@ impl PrivateKey {
         }
     }
 
-    /// `None` if the key does not support the scheme or the system has no randomness.
+    /// Signs `message`. Returns `None` if the key does not support the scheme or the system's
+    /// random source fails.
     pub fn sign(&self, scheme: Scheme, message: &[u8]) -> Option<Vec<u8>> {
         if !self.supports(scheme) {
             return None;
@@ -126,7 +129,7 @@ fn rsa(der: &[u8]) -> Result<PrivateKey, String> {
     let key = pkcs1::RsaPrivateKeyRef::from_der(der);
     let key = key.map_err(|_| "the RSA private key is malformed")?;
     let public = PublicKey::rsa(key.modulus.as_bytes(), key.public_exponent.as_bytes())?;
-    // ring finds wrong CRT values only when it signs.
+    // Make a test signature, because ring detects wrong CRT values only when it signs.
     let signs = |key: &RsaKeyPair| {
         let mut signature = vec![0; key.public().modulus_len()];
         key.sign(&signature::RSA_PKCS1_SHA256, &SystemRandom::new(), b"", &mut signature).is_ok()
@@ -143,7 +146,7 @@ fn rsa(der: &[u8]) -> Result<PrivateKey, String> {
     Ok(PrivateKey { secret: Secret::UnusualRsa(key), public })
 }
 
-/// `outer_curve` is the curve that a PKCS#8 wrapper names.
+/// Parses a SEC 1 key. `outer_curve` is the curve named by its PKCS#8 wrapper, if it has one.
 fn ecdsa(der: &[u8], outer_curve: Option<ObjectIdentifier>) -> Result<PrivateKey, String> {
     let key = sec1::EcPrivateKey::from_der(der);
     let key = key.map_err(|_| "the EC private key is malformed or does not name its curve")?;
@@ -170,7 +173,7 @@ fn ecdsa(der: &[u8], outer_curve: Option<ObjectIdentifier>) -> Result<PrivateKey
         let random = SystemRandom::new();
         EcdsaKeyPair::from_private_key_and_public_key(algorithm, &scalar, point, &random).ok()
     };
-    // The public half is optional in the file, and may be compressed.
+    // The public key is optional in the file and may be compressed, so derive it if necessary.
     let derived = || {
         with_curve!(curve, curve => {
             let key = curve::ecdsa::SigningKey::from_slice(&scalar).ok()?;

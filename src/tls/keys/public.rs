@@ -12,12 +12,12 @@ use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PublicKey {
-    /// Both numbers are big-endian, without leading zeros.
+    /// An RSA key. Both numbers are big-endian, without leading zeros.
     Rsa {
         modulus: Vec<u8>,
         exponent: Vec<u8>,
     },
-    /// The point is uncompressed.
+    /// An ECDSA key. The point is uncompressed.
     Ecdsa {
         curve: Curve,
         point: Vec<u8>,
@@ -98,7 +98,7 @@ impl PublicKey {
         Ok(PublicKey::Rsa { modulus: modulus.to_vec(), exponent: exponent.to_vec() })
     }
 
-    /// The size of an RSA key; `None` for other types.
+    /// Returns the size of an RSA key in bits, or `None` for other key types.
     pub fn rsa_bits(&self) -> Option<usize> {
         match self {
             PublicKey::Rsa { modulus, .. } => Some(bit_length(modulus)),
@@ -106,7 +106,7 @@ impl PublicKey {
         }
     }
 
-    /// Whether the signature is valid. It is not if `scheme` is for another type of key.
+    /// Whether `signature` is valid for `message`. False if `scheme` is for another type of key.
     pub fn verify(&self, scheme: Scheme, message: &[u8], signature: &[u8]) -> bool {
         match (self, scheme) {
             (PublicKey::Rsa { modulus, exponent }, _) => {
@@ -123,7 +123,7 @@ impl PublicKey {
     }
 }
 
-/// The type of the key, for error messages.
+/// Displays the key's type and size, for error messages.
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -5,28 +5,30 @@
 //! pinned.
 
 use super::{Certificate, Usage, policies};
-use crate::tls::certificate::{Why, date};
+use crate::tls::certificate::{RejectReason, date};
 use std::ops::RangeInclusive;
 
-/// Go's limit. It bounds the work and the depth of recursion that a hostile chain can cause.
+/// Maximum number of candidate issuers to try, as in Go. It bounds the work and the recursion depth
+/// that a hostile chain can cause.
 const ISSUERS_TRIED_MAX: usize = 100;
 
-/// Returns the period, in seconds since 1970, in which the path that was found is valid.
+/// Finds a valid path from `leaf` to a trusted certificate. Returns the period in which the whole
+/// path is valid, in seconds since the Unix epoch.
 pub fn verify(
     leaf: &Certificate,
     intermediates: &[Certificate],
     trusted: &[Certificate],
     usage: Usage,
     now: i64,
-) -> Result<RangeInclusive<i64>, Why> {
+) -> Result<RangeInclusive<i64>, RejectReason> {
     if now > leaf.not_after {
-        return Err(Why::Expired { since: leaf.not_after });
+        return Err(RejectReason::Expired { since: leaf.not_after });
     }
     if now < leaf.not_before {
-        return Err(Why::NotYet { until: leaf.not_before });
+        return Err(RejectReason::NotYetValid { until: leaf.not_before });
     }
     if let Some(oid) = &leaf.extensions.unhandled_critical {
-        return Err(Why::Invalid(format!(
+        return Err(RejectReason::Invalid(format!(
             "the certificate has the unhandled critical extension {oid}"
         )));
     }
@@ -41,9 +43,9 @@ pub fn verify(
                     "gave up verifying the certificate chain after trying {ISSUERS_TRIED_MAX} \
                      possible issuers"
                 );
-                return Err(Why::Invalid(text));
+                return Err(RejectReason::Invalid(text));
             }
-            return Err(search.failure.map_or(Why::UnknownAuthority, |(_, why)| why));
+            return Err(search.failure.map_or(RejectReason::UnknownAuthority, |(_, why)| why));
         }
     }
     let from = path.iter().map(|it| it.not_before).fold(i64::MIN, i64::max);
@@ -64,7 +66,7 @@ struct Search<'a> {
     usage: Usage,
     now: i64,
     tried: usize,
-    failure: Option<(Stage, Why)>,
+    failure: Option<(Stage, RejectReason)>,
 }
 
 impl<'a> Search<'a> {
@@ -87,7 +89,7 @@ impl<'a> Search<'a> {
                 continue;
             }
             if let Err(reason) = check_issuer(issuer, is_trusted, path.len() - 1, self.now) {
-                self.fail(Stage::Issuer, Why::Issuer { name: issuer.subject.text.clone(), reason });
+                self.fail(Stage::Issuer, RejectReason::Issuer { name: issuer.subject.text.clone(), reason });
                 continue;
             }
             path.push(issuer);
@@ -105,34 +107,36 @@ impl<'a> Search<'a> {
         false
     }
 
-    fn fail(&mut self, stage: Stage, why: Why) {
+    fn fail(&mut self, stage: Stage, why: RejectReason) {
         if self.failure.as_ref().is_none_or(|(furthest, _)| stage > *furthest) {
             self.failure = Some((stage, why));
         }
     }
 }
 
-/// Cross-signed copies of one CA would otherwise form loops.
+/// Whether two certificates have the same subject, key and names. Paths skip such duplicates,
+/// because cross-signed copies of one CA would otherwise form loops.
 fn is_same_identity(a: &Certificate, b: &Certificate) -> bool {
     a.subject.der == b.subject.der
         && a.public_key == b.public_key
         && a.extensions.names == b.extensions.names
 }
 
-fn check_signature(child: &Certificate, issuer: &Certificate, is_leaf: bool) -> Result<(), Why> {
-    let blame = |ca: &Certificate, reason| Why::Issuer { name: ca.subject.text.clone(), reason };
+fn check_signature(child: &Certificate, issuer: &Certificate, is_leaf: bool) -> Result<(), RejectReason> {
+    let blame = |ca: &Certificate, reason| RejectReason::Issuer { name: ca.subject.text.clone(), reason };
     let key = issuer.public_key.as_ref().map_err(|error| blame(issuer, error.clone()))?;
     let scheme = child.scheme.clone().map_err(|error| match is_leaf {
-        true => Why::Invalid(error),
+        true => RejectReason::Invalid(error),
         false => blame(child, error),
     })?;
     match key.verify(scheme, &child.signed, &child.signature) {
         true => Ok(()),
-        false => Err(Why::OtherKey { issuer: issuer.subject.text.clone() }),
+        false => Err(RejectReason::IssuerKeyMismatch { issuer: issuer.subject.text.clone() }),
     }
 }
 
-/// `below` is the number of intermediate CAs between `issuer` and the leaf.
+/// Checks that `issuer` may sign certificates. `below` is the number of intermediate CAs between
+/// `issuer` and the leaf.
 fn check_issuer(
     issuer: &Certificate,
     is_trusted: bool,
@@ -142,7 +146,7 @@ fn check_issuer(
     let extensions = &issuer.extensions;
     match extensions.is_ca {
         Some(true) => {}
-        // Before version 3 there are no extensions; being trusted is what makes such a root a CA.
+        // Versions 1 and 2 have no extensions, so such a root counts as a CA by being trusted.
         None if is_trusted && issuer.version < 3 => {}
         None => return Err("the issuer is not a CA (it has no basic constraints)".to_string()),
         Some(false) => return Err("the issuer is not a CA (CA:FALSE)".to_string()),
@@ -171,12 +175,12 @@ fn check_issuer(
     }
 }
 
-/// The checks that need the whole path, which runs from the leaf to a trusted certificate.
-fn check_path(path: &[&Certificate], usage: Usage) -> Result<(), Why> {
+/// Runs the checks that need the whole path, from the leaf to a trusted certificate.
+fn check_path(path: &[&Certificate], usage: Usage) -> Result<(), RejectReason> {
     for (index, certificate) in path.iter().enumerate() {
         let blame = |reason| match index {
-            0 => Why::Invalid(reason),
-            _ => Why::Issuer { name: certificate.subject.text.clone(), reason },
+            0 => RejectReason::Invalid(reason),
+            _ => RejectReason::Issuer { name: certificate.subject.text.clone(), reason },
         };
         if certificate.extensions.forbidden_usages.contains(&usage) {
             let name = if usage == Usage::Server { "serverAuth" } else { "clientAuth" };
@@ -195,7 +199,7 @@ fn check_path(path: &[&Certificate], usage: Usage) -> Result<(), Why> {
         below_root.map(|it| (&it.extensions.policies, it.subject.der == it.issuer.der)).collect();
     match policies::are_satisfied(&links) {
         true => Ok(()),
-        false => Err(Why::Invalid(
+        false => Err(RejectReason::Invalid(
             "the certificate chain does not satisfy its policy constraints".to_string(),
         )),
     }

@@ -4,7 +4,7 @@ use super::names::{AltNames, is_domain, uri_authority};
 use std::net::IpAddr;
 use x509_parser::extensions::{self as parsed, GeneralName, GeneralSubtree};
 
-/// Bounds the work for one pair of a CA and a certificate below it.
+/// Maximum number of name comparisons for one CA and one certificate below it.
 const COMPARISONS_MAX: usize = 250_000;
 
 #[derive(Debug)]
@@ -55,7 +55,8 @@ impl NameConstraints {
         Ok(NameConstraints { permitted, excluded, has_other_kinds })
     }
 
-    /// The error continues the sentence "the name constraints of the CA ...".
+    /// Checks `names` against the constraints. An error completes the sentence "the name
+    /// constraints of the CA ...".
     pub fn check(&self, names: &AltNames) -> Result<(), String> {
         let subtrees = self.permitted.len() + self.excluded.len();
         if subtrees == 0 {
@@ -109,7 +110,7 @@ fn candidates(names: &AltNames) -> Result<Vec<(String, Candidate<'_>)>, String> 
     Ok(all)
 }
 
-/// The local part, without quotes, and the domain.
+/// Splits an email address into its local part, without quotes, and its domain.
 fn mailbox(text: &str) -> Option<(&str, &str)> {
     let (local, domain) = text.rsplit_once('@')?;
     let quoted = local.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
@@ -120,7 +121,7 @@ fn mailbox(text: &str) -> Option<(&str, &str)> {
 }
 
 impl Subtree {
-    /// `None` for a kind of name that is not checked.
+    /// Parses one constraint. Returns `None` for a kind of name that is not checked.
     fn parse(base: &GeneralName<'_>) -> Result<Option<Subtree>, String> {
         let is_suffix =
             |text: &str| text != "." && is_domain(text.strip_prefix('.').unwrap_or(text));
@@ -155,7 +156,7 @@ impl Subtree {
         }
     }
 
-    /// `None` if the subtree is for another kind of name.
+    /// Whether `name` is in this subtree, or `None` if the subtree is for another kind of name.
     fn contains(&self, name: &Candidate<'_>) -> Option<bool> {
         Some(match (self, name) {
             (Subtree::Dns(suffix), Candidate::Dns(name))
@@ -172,7 +173,7 @@ impl Subtree {
         })
     }
 
-    /// Whether `name` is a wildcard that can stand for the root of this subtree.
+    /// Whether `name` is a wildcard that matches the root of this subtree.
     fn overlaps(&self, name: &Candidate<'_>) -> bool {
         let (Subtree::Dns(root), Candidate::Dns(name)) = (self, name) else { return false };
         let parents = name.split_once('.').zip(root.split_once('.'));
@@ -180,7 +181,8 @@ impl Subtree {
     }
 }
 
-/// A suffix that begins with a dot contains subdomains only. An empty one contains every name.
+/// Whether `name` is in the domain `suffix`. A suffix that begins with a dot matches only
+/// subdomains, and an empty suffix matches every name.
 fn is_within(name: &str, suffix: &str) -> bool {
     let Some(at) = name.len().checked_sub(suffix.len()) else { return false };
     let (head, tail) = name.as_bytes().split_at(at);

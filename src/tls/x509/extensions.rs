@@ -21,9 +21,9 @@ pub struct Extensions {
     pub names: AltNames,
     /// The CA flag; `None` without basic constraints.
     pub(super) is_ca: Option<bool>,
-    /// The number of intermediate CAs that may follow this one.
+    /// Maximum number of intermediate CAs below this certificate.
     pub(super) path_length_max: Option<u32>,
-    /// Whether there are key usages and keyCertSign is not among them. The others are not checked.
+    /// Whether the key usage is set and lacks keyCertSign. Other key usages are not checked.
     pub(super) forbids_signing: bool,
     /// The roles that the extended key usage excludes.
     pub(super) forbidden_usages: Vec<Usage>,
@@ -50,7 +50,7 @@ impl Extensions {
         Ok(extensions)
     }
 
-    /// Returns whether the whole extension was understood.
+    /// Parses one extension into `self`, and returns whether all of it was understood.
     fn add(&mut self, oid: &str, is_critical: bool, value: &[u8]) -> Result<bool, String> {
         // Extensions that have no effect here need only have the right outer type.
         let unused = |name: &str, tag: u8, may_be_critical: bool| {
@@ -93,7 +93,7 @@ impl Extensions {
                 let name = "certificate policies";
                 let policies = children(value).ok_or_else(|| invalid(name))?;
                 for policy in policies {
-                    // Qualifiers follow the identifier. They are text for people.
+                    // Ignore the qualifiers after the identifier, which are only informational.
                     let id = x509_parser::asn1_rs::Oid::from_der(policy.data);
                     let (_, id) = id.map_err(|_| invalid(name))?;
                     if !self.policies.asserted.insert(id.as_bytes().to_vec()) {
@@ -146,7 +146,8 @@ fn decode<'a, T: FromDer<'a, X509Error>>(name: &str, value: &'a [u8]) -> Result<
     T::from_der(value).map(|(_, decoded)| decoded).map_err(|_| invalid(name))
 }
 
-/// The library drops the elements that it cannot decode, which could lift a restriction.
+/// Checks that all elements of `value` were decoded. x509-parser silently drops those that it
+/// cannot decode, which could lift a restriction.
 fn require_count(name: &str, value: &[u8], decoded: usize) -> Result<(), String> {
     children(value).filter(|all| all.len() == decoded).map(drop).ok_or_else(|| invalid(name))
 }

@@ -1,9 +1,9 @@
 //! X.509 by the rules of Go's `crypto/x509`, which decide what etcd accepts.
 //!
-//! `x509-parser` decodes the DER. This module keeps the fields that matter and refuses what Go
-//! refuses to parse; `chain` builds and checks paths to a trusted CA. webpki is not used because
-//! its rules are the Web's: it refuses version 1 and leaves with `CA:TRUE`, and it lets any
-//! trusted certificate sign, whatever its validity and constraints.
+//! `x509-parser` decodes the DER. This module keeps the relevant fields and rejects what Go refuses
+//! to parse; `chain` builds and checks paths to a trusted CA. webpki is not used because it follows
+//! the Web PKI's rules: it rejects version 1 certificates and leaf certificates with `CA:TRUE`, and
+//! it lets any trusted certificate sign, whatever its validity and constraints.
 
 pub mod chain;
 mod constraints;
@@ -28,21 +28,22 @@ use x509_parser::x509::AlgorithmIdentifier;
 #[derive(Debug)]
 pub struct Certificate {
     pub der: Vec<u8>,
-    /// 1, 2 or 3.
+    /// The X.509 version: 1, 2 or 3.
     version: u32,
-    /// Lower-case hexadecimal, without leading zero bytes.
+    /// The serial number in lower-case hexadecimal, without leading zero bytes.
     pub serial: String,
     pub subject: Name,
     pub issuer: Name,
-    /// Seconds since 1970.
+    /// Start of the validity period. Like `not_after`, it is in seconds since the Unix epoch.
     pub not_before: i64,
     pub not_after: i64,
-    /// An unusable key is an error only when the key is needed.
+    /// The public key, or why it is unusable. That is an error only when the key is needed.
     pub public_key: Result<PublicKey, String>,
     pub extensions: Extensions,
     /// The bytes that the issuer signed.
     signed: Vec<u8>,
-    /// An unusable algorithm is an error only when the signature is needed; a root's never is.
+    /// The signature algorithm, or why it is unusable. That is an error only when the signature is
+    /// verified, which never happens for a root.
     scheme: Result<Scheme, String>,
     signature: Vec<u8>,
 }
@@ -69,7 +70,8 @@ impl Certificate {
         if body.signature != parsed.signature_algorithm {
             return Err("the certificate's inner and outer signature algorithms differ".to_string());
         }
-        // The library ignores what it cannot place, which could hide the extensions.
+        // x509-parser ignores unexpected fields, which could hide the extensions, so locate them
+        // here.
         let optional = [body.issuer_uid.is_some(), body.subject_uid.is_some()];
         let fields = children(body.as_ref()).ok_or("the certificate's fields are not valid DER")?;
         let has_version = fields.first().is_some_and(|field| field.tag().0 == 0);
@@ -106,15 +108,15 @@ impl Certificate {
     }
 }
 
-/// The serial numbers in a DER revocation list. As in etcd, its issuer, signature and dates are
-/// not checked.
+/// Returns the serial numbers in a DER revocation list. As in etcd, the list's issuer, signature
+/// and dates are not checked.
 pub fn revoked_serials(der: &[u8]) -> Result<BTreeSet<String>, String> {
     let malformed = |error| format!("malformed certificate revocation list: {error}");
     let (_, list) =
         CertificateRevocationList::from_der(der).map_err(describe).map_err(malformed)?;
     let serials: Vec<_> = list.iter_revoked_certificates().map(|it| it.raw_serial()).collect();
-    // The library ends the list at the first entry that it cannot decode. The entries are the
-    // third SEQUENCE, after the signature algorithm and the issuer.
+    // x509-parser stops at the first entry that it cannot decode, so compare the counts. The
+    // entries are the third SEQUENCE, after the signature algorithm and the issuer.
     let fields = children(list.tbs_cert_list.as_ref()).unwrap_or_default();
     let entries = fields.iter().filter(|field| field.tag().0 == 16).nth(2);
     if entries.map_or(Some(0), |it| Some(elements(it.data)?.len())) != Some(serials.len()) {
@@ -143,7 +145,7 @@ fn describe(error: nom::Err<x509_parser::error::X509Error>) -> String {
     }
 }
 
-/// Splits concatenated DER values. `None` unless they use up `bytes`.
+/// Splits concatenated DER values. Returns `None` unless all of `bytes` is valid.
 fn elements(mut bytes: &[u8]) -> Option<Vec<Any<'_>>> {
     let mut all = Vec::new();
     while !bytes.is_empty() {

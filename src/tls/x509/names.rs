@@ -9,19 +9,19 @@ use x509_parser::x509::X509Name;
 /// The subject or issuer of a certificate.
 #[derive(Debug)]
 pub struct Name {
-    /// An issuer matches a subject only if the bytes are equal.
+    /// The DER encoding. An issuer matches a subject only if these bytes are equal.
     pub der: Vec<u8>,
-    /// In the style of RFC 4514: `CN=root,O=acme`.
+    /// The name in the style of RFC 4514: `CN=root,O=acme`.
     pub text: String,
-    /// The last common name, as in Go. Directories put containers first: `CN=Users/CN=alice`.
+    /// The last common name, as in Go. LDAP directories put containers first: `CN=Users/CN=alice`.
     pub common_name: String,
 }
 
 impl Name {
-    /// The error continues a sentence that begins with "its subject" or "its issuer".
+    /// Parses a name. An error completes a sentence that begins with "its subject" or "its issuer".
     pub(super) fn parse(name: &X509Name<'_>) -> Result<Name, String> {
-        // The library stops at the first attribute that it cannot decode. That would make an
-        // earlier common name the last one.
+        // x509-parser stops at the first attribute that it cannot decode, which would make an
+        // earlier common name appear to be the last.
         let sets = children(name.as_raw());
         let count =
             sets.and_then(|sets| sets.iter().map(|it| Some(elements(it.data)?.len())).sum());
@@ -150,7 +150,7 @@ pub fn is_domain(text: &str) -> bool {
     text.is_empty() || text.split('.').all(is_label)
 }
 
-/// Whether one of the names is valid for `host`. A wildcard stands for exactly the first label.
+/// Whether one of the names is valid for `host`. A wildcard matches exactly the first label.
 pub fn matches(names: &AltNames, host: &str) -> bool {
     let unbracketed = host.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(host);
     if let Ok(address) = unbracketed.parse::<IpAddr>() {
@@ -159,7 +159,7 @@ pub fn matches(names: &AltNames, host: &str) -> bool {
     let relative = host.strip_suffix('.').unwrap_or(host);
     names.dns.iter().any(|pattern| {
         let parent = pattern.strip_prefix("*.");
-        // Irregular names are compared literally.
+        // Names that are not valid host names are compared literally.
         if !is_hostname(relative) || !is_hostname(parent.unwrap_or(pattern)) {
             return !relative.is_empty() && pattern.eq_ignore_ascii_case(host);
         }

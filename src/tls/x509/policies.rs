@@ -8,22 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The content bytes of an OID.
 type Policy = Vec<u8>;
 
-/// 2.5.29.32.0
+/// The anyPolicy OID, 2.5.29.32.0.
 const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0x00];
 
 #[derive(Debug, Default)]
 pub struct Policies {
     pub asserted: BTreeSet<Policy>,
-    /// From the issuer's policy to the subject's equivalents.
+    /// Maps each of the issuer's policies to the subject's equivalent policies.
     pub mappings: BTreeMap<Policy, BTreeSet<Policy>>,
-    /// Each limit is the number of further certificates before it takes effect.
+    /// Number of further certificates in the path before an explicit policy is required. The two
+    /// limits below count in the same way.
     pub require_explicit: Option<u32>,
     pub inhibit_mapping: Option<u32>,
     pub inhibit_any: Option<u32>,
 }
 
-/// `path` runs from the certificate below the root to the leaf. The flag marks a certificate whose
-/// subject equals its issuer.
+/// Whether a path satisfies its policy constraints. `path` runs from the certificate below the root
+/// to the leaf, and each flag marks a certificate whose subject equals its issuer.
 pub fn are_satisfied(path: &[(&Policies, bool)]) -> bool {
     // The policies that the next certificate may assert.
     let mut expected: BTreeSet<&[u8]> = BTreeSet::from([ANY_POLICY]);
