@@ -1,17 +1,19 @@
-//! Clients whose `:authority` is none: old etcd clients send the whole endpoint
-//! (`http://127.0.0.1:2379`), or a list of them (`#initially=[http://...]`).
+//! Accepts clients that send an invalid `:authority` header. Old etcd clients send the whole
+//! endpoint (`http://127.0.0.1:2379`) or a list of endpoints (`#initially=[http://...]`).
 //!
-//! h2 ends such a stream with a protocol error, and has no option not to.
-//! So the bytes of a connection pass through here on their way to h2, and a value that is no
-//! authority is overwritten with one, in place: as many bytes, and as many characters, so that the
-//! compression tables of both sides stay alike. What it was is kept (`Originals`): it may name a keyspace.
+//! h2 resets such a stream with a protocol error, and has no option to allow it. A connection's
+//! bytes therefore pass through this module before they reach h2, and an invalid value is
+//! overwritten in place with a valid one. The replacement has the same encoded and decoded length,
+//! so the HPACK tables of both sides stay in sync. The original value is kept in
+//! `OriginalAuthorities`, because it may name a keyspace.
 //!
 //! ```text
-//! preface │ frame head (9) payload │ HEADERS: [pad] [priority] fields... │ ...
-//!                                               └ :authority, literal ─► looked at
+//! preface │ frame header (9) payload │ HEADERS: [pad] [priority] fields... │ ...
+//!                                                 └ :authority, literal ─► inspected
 //! ```
 //!
-//! What is no HTTP/2 goes through untouched, and so does what is not understood: h2 judges it.
+//! Connections that are not HTTP/2, and frames that cannot be parsed, pass through unchanged for h2
+//! to handle.
 
 use http::uri::Authority;
 use std::io;
@@ -21,33 +23,35 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEAD: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// Longer frames are refused by h2 by their heads.
+/// Maximum frame payload in bytes. h2 rejects a longer frame as soon as it reads the header.
 const FRAME_MAX: usize = 16 << 10;
-/// `:authority` in HPACK's static table.
+/// Index of `:authority` in HPACK's static table.
 const AUTHORITY: usize = 1;
 
-/// Values that are mended on one connection; h2 refuses any more.
+/// Maximum number of distinct values that are rewritten per connection. Any others reach h2
+/// unchanged and are rejected.
 const ORIGINALS_MAX: usize = 16;
 
-/// What a connection's mended values have become, and what they were.
+/// The rewritten `:authority` values of one connection, as pairs of replacement and original.
 #[derive(Debug, Default)]
-pub struct Originals(Mutex<Vec<(Vec<u8>, Vec<u8>)>>);
+pub struct OriginalAuthorities(Mutex<Vec<(Vec<u8>, Vec<u8>)>>);
 
-impl Originals {
-    /// Mostly none. Two values may have become the same.
-    pub fn of(&self, mended: &str) -> Vec<String> {
+impl OriginalAuthorities {
+    /// Returns the originals that were rewritten to `rewritten`. Usually there are none, but two
+    /// originals can have the same replacement.
+    pub fn of(&self, rewritten: &str) -> Vec<String> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = all.iter().filter(|pair| pair.0 == mended.as_bytes());
+        let same = all.iter().filter(|pair| pair.0 == rewritten.as_bytes());
         same.map(|pair| String::from_utf8_lossy(&pair.1).into_owned()).collect()
     }
 
-    pub(super) fn keep(&self, mended: Vec<u8>, original: Vec<u8>) -> Option<()> {
+    pub(super) fn keep(&self, rewritten: Vec<u8>, original: Vec<u8>) -> Option<()> {
         let (mut all, pair) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), (mended, original));
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner), (rewritten, original));
         if !all.contains(&pair) {
             (all.len() < ORIGINALS_MAX).then(|| all.push(pair))?;
         }
@@ -55,51 +59,51 @@ impl Originals {
     }
 }
 
-/// Where in a connection's bytes we are.
+/// The scanner's position in a connection's byte stream.
 #[derive(Debug, Default)]
-enum Place {
+enum ScanState {
     #[default]
     Start,
-    /// So many bytes of a frame are left that nobody looks at.
+    /// Within HTTP/2 frames, with this many bytes to skip before the next frame header.
     Frames(usize),
-    Passing,
+    PassThrough,
 }
 
-impl Place {
-    /// Mends what is there, and says how many bytes of it may go on; the others wait for the rest of
-    /// their frame.
-    fn mend(&mut self, bytes: &mut [u8], originals: &Originals) -> usize {
+impl ScanState {
+    /// Rewrites invalid authorities in `bytes`, and returns how many bytes can be passed on. The
+    /// remaining bytes must wait for more of their frame.
+    fn rewrite(&mut self, bytes: &mut [u8], originals: &OriginalAuthorities) -> usize {
         let mut at = 0;
         loop {
             match self {
-                Place::Passing => return bytes.len(),
-                Place::Start => {
+                ScanState::PassThrough => return bytes.len(),
+                ScanState::Start => {
                     let known = PREFACE.len().min(bytes.len());
                     if bytes[..known] != PREFACE[..known] {
-                        *self = Place::Passing;
+                        *self = ScanState::PassThrough;
                     } else if known < PREFACE.len() {
                         return 0;
                     } else {
-                        *self = Place::Frames(PREFACE.len());
+                        *self = ScanState::Frames(PREFACE.len());
                     }
                 }
-                Place::Frames(left) => {
+                ScanState::Frames(left) => {
                     let passed = (*left).min(bytes.len() - at);
                     *left -= passed;
                     at += passed;
                     let frame = &mut bytes[at..];
-                    if frame.len() < FRAME_HEAD {
+                    if frame.len() < FRAME_HEADER_BYTES {
                         return at;
                     }
                     let length = usize::from(frame[0]) << 16
                         | usize::from(frame[1]) << 8
                         | usize::from(frame[2]);
-                    let end = FRAME_HEAD + length;
+                    let end = FRAME_HEADER_BYTES + length;
                     if frame[3] == HEADERS && length <= FRAME_MAX {
                         let flags = frame[4];
-                        let Some(payload) = frame.get_mut(FRAME_HEAD..end) else { return at };
-                        // What cannot be read is h2's to refuse.
-                        let _ = mend_headers(flags, payload, originals);
+                        let Some(payload) = frame.get_mut(FRAME_HEADER_BYTES..end) else { return at };
+                        // Malformed headers are left for h2 to reject.
+                        let _ = rewrite_headers(flags, payload, originals);
                     }
                     *left = end;
                 }
@@ -108,12 +112,14 @@ impl Place {
     }
 }
 
-/// Finds a literal `:authority`, which stands before all other headers.
-fn mend_headers(flags: u8, payload: &mut [u8], originals: &Originals) -> Option<()> {
+/// Finds a literal `:authority` in a HEADERS payload and rewrites it if it is invalid.
+/// Pseudo-headers precede all other headers.
+fn rewrite_headers(flags: u8, payload: &mut [u8], originals: &OriginalAuthorities) -> Option<()> {
     let mut at = usize::from(flags & PADDED != 0) + 5 * usize::from(flags & PRIORITY != 0);
     loop {
         let first = *payload.get(at)?;
-        // Indexed, literal to be remembered, new table size, literal.
+        // HPACK representations, in this order: indexed, literal with indexing, table size update,
+        // literal without indexing.
         let (bits, is_literal) = match first {
             0x80.. => (7, false),
             0x40.. => (6, true),
@@ -132,13 +138,14 @@ fn mend_headers(flags: u8, payload: &mut [u8], originals: &Originals) -> Option<
         let length = number(payload, &mut at, 7)?;
         let value = payload.get_mut(at..at.checked_add(length)?)?;
         if name == AUTHORITY {
-            return mend_value(is_huffman, value, originals);
+            return rewrite_value(is_huffman, value, originals);
         }
         at += length;
     }
 }
 
-/// HPACK's integers: what fits into the first byte's low bits, or more bytes of seven each.
+/// Decodes an HPACK integer: the low `bits` bits of the first byte, continued by seven bits per
+/// byte if those are all ones.
 fn number(bytes: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let full = (1 << bits) - 1;
     let mut number = usize::from(*bytes.get(*at)?) & full;
@@ -157,28 +164,28 @@ fn number(bytes: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     None
 }
 
-fn mend_value(is_huffman: bool, value: &mut [u8], originals: &Originals) -> Option<()> {
+fn rewrite_value(is_huffman: bool, value: &mut [u8], originals: &OriginalAuthorities) -> Option<()> {
     let (text, bits) = if is_huffman { huffman::decode(value)? } else { (value.to_vec(), 0) };
     if Authority::try_from(text.as_slice()).is_ok() {
         return Some(());
     }
-    let mut mended = value.to_vec();
+    let mut rewritten = value.to_vec();
     if is_huffman {
-        huffman::fill(&mut mended, text.len(), bits)?;
-        originals.keep(huffman::decode(&mended)?.0, text)?;
+        huffman::fill(&mut rewritten, text.len(), bits)?;
+        originals.keep(huffman::decode(&rewritten)?.0, text)?;
     } else {
         let is_odd = |byte: &u8| !byte.is_ascii_alphanumeric() && *byte != b'.';
-        mended.iter_mut().filter(|byte| is_odd(byte)).for_each(|byte| *byte = b'-');
-        originals.keep(mended.clone(), text)?;
+        rewritten.iter_mut().filter(|byte| is_odd(byte)).for_each(|byte| *byte = b'-');
+        originals.keep(rewritten.clone(), text)?;
     }
-    value.copy_from_slice(&mended);
+    value.copy_from_slice(&rewritten);
     Some(())
 }
 
-/// HPACK's code (RFC 7541, appendix B), as far as addresses go.
+/// The part of HPACK's Huffman code (RFC 7541, appendix B) that covers the characters in addresses.
 mod huffman {
-    /// The symbols of each length in the order of their codes, which follow one another; with the
-    /// first code.
+    /// For each code length: the length in bits, the first code, and the symbols, whose codes are
+    /// consecutive.
     const CODES: [(u32, u32, &[u8]); 9] = [
         (5, 0x0, b"012aceiost"),
         (6, 0x14, b" %-./3456789=A_bdfghlmnpru"),
@@ -191,7 +198,8 @@ mod huffman {
         (14, 0x3ffc, b"^}"),
     ];
 
-    /// The text and how many bits it has taken; `None` for a symbol that no address has.
+    /// Returns the decoded text and its encoded length in bits, or `None` if it has a symbol that
+    /// no address contains.
     pub fn decode(bytes: &[u8]) -> Option<(Vec<u8>, usize)> {
         let bit = |at: usize| Some(u32::from(bytes.get(at / 8)? >> (7 - at % 8) & 1));
         let (mut text, mut at) = (Vec::new(), 0);
@@ -199,7 +207,7 @@ mod huffman {
             let (mut code, mut length) = (0, 0);
             let symbol = loop {
                 let Some(next) = bit(at + length as usize) else {
-                    // The end is filled up with ones.
+                    // The last byte is padded with one bits.
                     let is_end = length < 8 && code == (1 << length) - 1;
                     return is_end.then_some((text, at));
                 };
@@ -217,9 +225,10 @@ mod huffman {
         }
     }
 
-    /// Writes a name of `count` letters that takes `bits` bits.
+    /// Overwrites `bytes` with a name of `count` letters whose encoding is exactly `bits` bits
+    /// long.
     pub fn fill(bytes: &mut [u8], count: usize, bits: usize) -> Option<()> {
-        // Letters of five to eight bits: a, b, x and X.
+        // The codes of `a`, `b`, `x` and `X`, which are five to eight bits long.
         const LETTERS: [(usize, u32); 4] = [(5, 0x3), (6, 0x23), (7, 0x79), (8, 0xfc)];
         let mut more = bits.checked_sub(5 * count)?;
         if more > 3 * count {
@@ -241,23 +250,24 @@ mod huffman {
     }
 }
 
-/// A connection whose requests are mended on their way in.
-pub struct Mended<S> {
+/// A connection that rewrites invalid `:authority` values as they are read.
+pub struct AuthorityRewriter<S> {
     inner: S,
-    place: Place,
-    /// Read and not handed on: first what may go, then the begin of a frame.
-    held: Vec<u8>,
-    may_go: usize,
-    originals: Arc<Originals>,
+    scan: ScanState,
+    /// Bytes that were read but not passed on: `checked_bytes` checked bytes, followed by an
+    /// incomplete frame.
+    pending: Vec<u8>,
+    checked_bytes: usize,
+    originals: Arc<OriginalAuthorities>,
 }
 
-impl<S> Mended<S> {
-    pub fn new(inner: S, originals: Arc<Originals>) -> Mended<S> {
-        Mended { inner, place: Place::default(), held: Vec::new(), may_go: 0, originals }
+impl<S> AuthorityRewriter<S> {
+    pub fn new(inner: S, originals: Arc<OriginalAuthorities>) -> AuthorityRewriter<S> {
+        AuthorityRewriter { inner, scan: ScanState::default(), pending: Vec::new(), checked_bytes: 0, originals }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -265,41 +275,41 @@ impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
-            if this.may_go > 0 {
-                let count = this.may_go.min(buf.remaining());
-                buf.put_slice(&this.held[..count]);
-                this.held.drain(..count);
-                this.may_go -= count;
+            if this.checked_bytes > 0 {
+                let count = this.checked_bytes.min(buf.remaining());
+                buf.put_slice(&this.pending[..count]);
+                this.pending.drain(..count);
+                this.checked_bytes -= count;
                 return Poll::Ready(Ok(()));
             }
             let before = buf.filled().len();
-            if this.held.is_empty() {
-                // Nearly always: whole frames, looked at where they are.
+            if this.pending.is_empty() {
+                // The common case: whole frames, which are scanned in the caller's buffer.
                 ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
                 let new = &mut buf.filled_mut()[before..];
                 let count = new.len();
-                let passed = this.place.mend(new, &this.originals);
-                this.held.extend_from_slice(&new[passed..]);
+                let passed = this.scan.rewrite(new, &this.originals);
+                this.pending.extend_from_slice(&new[passed..]);
                 buf.set_filled(before + passed);
                 if passed > 0 || count == 0 {
                     return Poll::Ready(Ok(()));
                 }
                 continue;
             }
-            let mut room = [0; 4096];
-            let mut more = ReadBuf::new(&mut room);
+            let mut scratch = [0; 4096];
+            let mut more = ReadBuf::new(&mut scratch);
             ready!(Pin::new(&mut this.inner).poll_read(cx, &mut more))?;
-            this.held.extend_from_slice(more.filled());
-            this.may_go = match more.filled().is_empty() {
-                // The end: nothing will complete the frame.
-                true => this.held.len(),
-                false => this.place.mend(&mut this.held, &this.originals),
+            this.pending.extend_from_slice(more.filled());
+            this.checked_bytes = match more.filled().is_empty() {
+                // End of stream: the frame will never be completed, so pass it on as it is.
+                true => this.pending.len(),
+                false => this.scan.rewrite(&mut this.pending, &this.originals),
             };
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Mended<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityRewriter<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -329,9 +339,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Mended<S> {
 mod tests {
     use super::*;
 
-    /// A connection's begin: the preface, SETTINGS, and a request with this `:authority`.
+    /// Returns the start of a connection: the preface, SETTINGS, and a request with the given
+    /// `:authority`.
     fn connection(is_huffman: bool, authority: &[u8]) -> Vec<u8> {
-        // :method POST, :scheme http, the authority to be remembered, then a header by name.
+        // `:method POST`, `:scheme http`, the authority as a literal with indexing, then a header
+        // with a literal name.
         let mut block = vec![0x83, 0x86, 0x41, authority.len() as u8 | u8::from(is_huffman) << 7];
         block.extend_from_slice(authority);
         block.extend_from_slice(b"\x40\x01a\x02/#");
@@ -343,15 +355,15 @@ mod tests {
         bytes
     }
 
-    /// What h2 gets to see of it, read in pieces.
-    fn mended(bytes: &[u8], size: usize) -> Vec<u8> {
-        let (mut place, mut held, mut out) = (Place::default(), Vec::new(), Vec::new());
-        for piece in bytes.chunks(size) {
-            held.extend_from_slice(piece);
-            let passed = place.mend(&mut held, &Originals::default());
-            out.extend(held.drain(..passed));
+    /// Returns the bytes that h2 sees when `bytes` arrives in chunks of `size`.
+    fn rewritten(bytes: &[u8], size: usize) -> Vec<u8> {
+        let (mut scan, mut pending, mut out) = (ScanState::default(), Vec::new(), Vec::new());
+        for chunk in bytes.chunks(size) {
+            pending.extend_from_slice(chunk);
+            let passed = scan.rewrite(&mut pending, &OriginalAuthorities::default());
+            out.extend(pending.drain(..passed));
         }
-        assert!(held.is_empty());
+        assert!(pending.is_empty());
         out
     }
 
@@ -369,47 +381,47 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_authority_becomes_one_of_the_same_length() {
+    fn an_invalid_authority_is_rewritten_to_the_same_length() {
         for good in ["127.0.0.1:2379", "[::1]:2379", "host"] {
             let bytes = connection(false, good.as_bytes());
-            assert_eq!(mended(&bytes, bytes.len()), bytes, "{good}");
+            assert_eq!(rewritten(&bytes, bytes.len()), bytes, "{good}");
         }
         for bad in ["http://127.0.0.1:2379", "#initially=[http://127.0.0.1:2379]", "a b"] {
             let bytes = connection(false, bad.as_bytes());
-            let whole = mended(&bytes, bytes.len());
+            let whole = rewritten(&bytes, bytes.len());
             let at = bytes.windows(bad.len()).position(|part| part == bad.as_bytes()).unwrap();
             let end = at + bad.len();
             assert_eq!((&whole[..at], &whole[end..]), (&bytes[..at], &bytes[end..]), "{bad}");
             Authority::try_from(&whole[at..end]).expect("an authority");
             for size in 1..40 {
-                assert_eq!(mended(&bytes, size), whole, "in pieces of {size}");
+                assert_eq!(rewritten(&bytes, size), whole, "in pieces of {size}");
             }
         }
-        // "http://127.0.0.1:2379" as Go compresses it.
+        // "http://127.0.0.1:2379" as Go's HPACK encoder compresses it.
         let bad = [
             0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x04, 0x4e, 0xae, 0x05, 0xc0, 0xb8, 0x6e, 0x09, 0x97,
             0x5f,
         ];
         let (text, _) = huffman::decode(&bad).expect("a text");
         assert_eq!(text, b"http://127.0.0.1:2379");
-        let whole = mended(&connection(true, &bad), 1000);
-        let at = PREFACE.len() + 2 * FRAME_HEAD + 4;
+        let whole = rewritten(&connection(true, &bad), 1000);
+        let at = PREFACE.len() + 2 * FRAME_HEADER_BYTES + 4;
         let (found, _) = huffman::decode(&whole[at..at + bad.len()]).expect("still a text");
         assert_eq!(found.len(), text.len());
         Authority::try_from(found.as_slice()).expect("an authority");
-        let originals = Originals::default();
-        Place::default().mend(&mut connection(true, &bad), &originals);
+        let originals = OriginalAuthorities::default();
+        ScanState::default().rewrite(&mut connection(true, &bad), &originals);
         assert_eq!(originals.of(&String::from_utf8_lossy(&found)), ["http://127.0.0.1:2379"]);
     }
 
     #[test]
     fn anything_else_passes() {
         for other in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"PRI * HTTP/1.1\r\n\r\n", b"\x16\x03\x01"] {
-            assert_eq!(mended(other, 100), other);
+            assert_eq!(rewritten(other, 100), other);
         }
-        // Nonsense where headers should be.
+        // A HEADERS frame with a garbage payload.
         let mut bytes = PREFACE.to_vec();
         bytes.extend_from_slice(&[0, 0, 4, HEADERS, 0x2c, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff]);
-        assert_eq!(mended(&bytes, 5), bytes);
+        assert_eq!(rewritten(&bytes, 5), bytes);
     }
 }

@@ -1,4 +1,5 @@
-//! Who asks: from a request's metadata to a user, and what each RPC demands of one.
+//! Authentication: resolves a request's metadata to a user, and checks the access level that the
+//! RPC requires.
 
 use super::rpcs::Access;
 use super::tokens::{AuthOptions, TokenKind};
@@ -8,18 +9,18 @@ use crate::types::auth::Caller;
 use tonic::Status;
 use tonic::codegen::http;
 
-/// The common name of the certificate that a connection was made with, for a listener that
-/// verifies clients' certificates to put among a request's extensions. It names the user when
-/// there is no token. The JSON gateway must not pass it on: there it would be the gateway's.
+/// The common name of a verified client certificate, stored in a request's extensions. It
+/// identifies the user if the request has no token. The JSON gateway must not pass it on, because
+/// there it would stand for the gateway itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateName(pub String);
 
-/// Who asks, as the front found out before the service was called. Absent while users do not
-/// count.
+/// The authenticated user, stored in a request's extensions before the service is called. It is
+/// absent while auth is disabled.
 #[derive(Clone, Debug)]
 pub struct Asker(pub Caller);
 
-/// What a request brings to tell its user by.
+/// The token and the certificate name that a request carries.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     token: Option<String>,
@@ -38,8 +39,8 @@ impl Credentials {
         }
     }
 
-    /// The user, or `None` when the request names nobody. A token that stands for nobody is
-    /// refused. While users do not count nothing is looked at.
+    /// Returns the user, or `None` if auth is disabled or the request has no credentials. Fails if
+    /// the token is invalid.
     pub async fn caller(
         &self,
         node: &NodeHandle,
@@ -48,24 +49,24 @@ impl Credentials {
         if !node.auth_enabled() {
             return Ok(None);
         }
-        let of_today = |user: String| -> Result<Option<Caller>, ApiError> {
+        let at_current_revision = |user: String| -> Result<Option<Caller>, ApiError> {
             let auth_revision = node.auth().revision();
             Ok(Some(Caller { user, auth_revision }))
         };
         match (&self.token, &self.certificate, &options.tokens) {
-            (Some(token), _, TokenKind::Simple) => of_today(node.token_user(token).await?),
+            (Some(token), _, TokenKind::Simple) => at_current_revision(node.token_user(token).await?),
             (Some(token), _, TokenKind::Signed(jwt)) => {
                 let caller = jwt.check(token, node.keyspace(), node.wall_ms());
                 caller.map(Some).ok_or(ApiError::InvalidAuthToken)
             }
-            (None, Some(name), _) => of_today(name.clone()),
+            (None, Some(name), _) => at_current_revision(name.clone()),
             (None, None, _) => Ok(None),
         }
     }
 }
 
-/// What is demanded before the service sees the request. What depends on the request is the
-/// service's to check, or is checked where the command is applied.
+/// Authenticates the caller and checks the RPC's `access` level before the service runs. Checks
+/// that depend on the request's content happen in the service, or when the command is applied.
 pub async fn admit(
     node: &NodeHandle,
     options: &AuthOptions,
@@ -85,7 +86,7 @@ pub async fn admit(
     Ok(caller.map(Asker))
 }
 
-/// Who asks, for a service.
+/// Returns the user that `admit` authenticated for this request, if any.
 pub fn caller_of<T>(request: &tonic::Request<T>) -> Option<Caller> {
     request.extensions().get::<Asker>().map(|asker| asker.0.clone())
 }

@@ -1,7 +1,7 @@
-//! Whether this member is well: /health, /livez and /readyz, with their options and the counts
-//! that /metrics tells of them.
+//! The health endpoints `/health`, `/livez` and `/readyz`, their query options, and the counters
+//! that `/metrics` reports for them.
 //!
-//! Every check is a question to the node; nothing is decided here but how the answer is worded.
+//! Each check queries the node. This module only formats the result.
 
 use super::errors::row;
 use crate::node::NodeHandle;
@@ -10,19 +10,19 @@ use crate::types::{ApiError, KeyRange, NodeId};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// A status, and the text that says why.
+/// An HTTP status code and the response body.
 pub type Verdict = (u16, String);
 
-/// What was found so far, for all serving threads together.
+/// Health check counters, shared by all client threads.
 #[derive(Debug, Default)]
 pub struct Checks(Mutex<Found>);
 
 #[derive(Clone, Debug, Default)]
 pub struct Found {
-    /// Answers of /health.
+    /// Number of successful `/health` responses.
     pub healthy: u64,
     pub unhealthy: u64,
-    /// By page and check.
+    /// Results by endpoint and check name.
     pub checks: BTreeMap<(&'static str, &'static str), CheckCounts>,
 }
 
@@ -30,7 +30,7 @@ pub struct Found {
 pub struct CheckCounts {
     pub passed: u64,
     pub failed: u64,
-    /// How it went last.
+    /// Whether the latest run passed.
     pub is_good: bool,
 }
 
@@ -53,7 +53,8 @@ impl Checks {
     }
 }
 
-/// `name=value` pairs; names and values here never need escapes.
+/// A query string of `name=value` pairs. The names and values used here never need
+/// percent-decoding.
 #[derive(Clone, Copy)]
 pub struct Query<'a>(pub &'a str);
 
@@ -67,7 +68,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// A read that finds nothing: it tells that reads work.
+/// Runs a count-only read of one key, to test that reads work.
 async fn probe(node: &NodeHandle, serializable: bool) -> Result<(), ApiError> {
     let request = RangeRequest {
         range: KeyRange::single(&b"health"[..]),
@@ -86,7 +87,7 @@ fn alarms(node: &NodeHandle) -> Vec<(NodeId, AlarmKind)> {
     node.view().alarms(None)
 }
 
-/// /health: one verdict, in JSON.
+/// Serves `/health`, which reports one overall result as JSON.
 pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Verdict {
     let serializable = query.values("serializable").next() == Some("true");
     let alarm = alarms(node)
@@ -108,7 +109,7 @@ pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Ver
     (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"))
 }
 
-/// The checks of one page, or one of them.
+/// The checks that a path selects: all checks of an endpoint, or a single one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
     page: &'static str,
@@ -119,7 +120,7 @@ const READY: &[&str] =
     &["data_corruption", "linearizable_read", "non_learner", "serializable_read"];
 const LIVE: &[&str] = &["serializable_read"];
 
-/// What is behind a path below /livez or /readyz.
+/// Returns the checks that a path under `/livez` or `/readyz` selects.
 pub fn asked(path: &str) -> Option<Asked> {
     for (page, checks) in [("readyz", READY), ("livez", LIVE)] {
         let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(page)) else {
@@ -135,15 +136,15 @@ pub fn asked(path: &str) -> Option<Asked> {
     None
 }
 
-/// Runs the checks one by one. What fails is always said, what does not is if the client wants
-/// to know.
+/// Runs the selected checks in order. The response lists the individual results if a check fails or
+/// the query has `verbose`.
 pub async fn run(node: &NodeHandle, asked: Asked, query: Query<'_>, counts: &Checks) -> Verdict {
     let mut lines = String::new();
     let mut is_good = true;
     for &name in asked.checks {
-        // A page of one check has no options.
+        // `exclude` is ignored when the path selects a single check.
         let is_excluded = query.values("exclude").any(|excluded| excluded == name);
-        if is_excluded && asked.checks.len() == whole(asked.page).len() {
+        if is_excluded && asked.checks.len() == all_checks(asked.page).len() {
             continue;
         }
         let outcome = check(node, asked.page, name).await;
@@ -157,7 +158,7 @@ pub async fn run(node: &NodeHandle, asked: Asked, query: Query<'_>, counts: &Che
         }
     }
     match (is_good, query.has("verbose")) {
-        // One line break more than one would expect: etcd's.
+        // The extra newline matches etcd's output.
         (false, _) => {
             tracing::error!(page = asked.page, reason = lines, "health check error");
             (503, format!("{lines}\n"))
@@ -167,17 +168,19 @@ pub async fn run(node: &NodeHandle, asked: Asked, query: Query<'_>, counts: &Che
     }
 }
 
-fn whole(page: &str) -> &'static [&'static str] {
+fn all_checks(page: &str) -> &'static [&'static str] {
     if page == "readyz" { READY } else { LIVE }
 }
 
 async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> {
-    // A member that is catching up is alive: restarting it would only set it back.
+    // Catching up fails readiness but not liveness, because a restart would only set the member
+    // back.
     if page == "readyz"
         && name.ends_with("_read")
         && let Some(why) = node.catching_up()
     {
-        // With a leader it is usually a matter of milliseconds.
+        // With a leader, catching up usually takes milliseconds, so a linearizable check waits for
+        // it.
         if !why.has_leader || name == "serializable_read" {
             return Err(why.to_string());
         }

@@ -1,7 +1,8 @@
-//! `/console`: the cluster in a browser.
+//! Serves the web console at `/console`.
 //!
-//! Files that the binary carries, for whoever asks. They hold nothing of the cluster: what the page shows and
-//! does goes through the JSON gateway and `/metrics`, with the rights of whoever has signed in there.
+//! The files are embedded in the binary and need no authentication, because they contain no cluster
+//! data. The page reads and changes everything through the JSON gateway and `/metrics`, with the
+//! permissions of the logged-in user.
 
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Response, header};
@@ -34,12 +35,13 @@ const FILES: &[(&str, &str, &str)] = &[
     file!("vendor/uplot.css", STYLE),
 ];
 
-/// Nothing but these files runs, whatever a key or a value holds, and no other page can frame it. It may ask
-/// other members, whose addresses only the cluster knows.
+/// The Content Security Policy. Only the console's own scripts can run, whatever a key or value
+/// contains, and no other page can frame the console. Connections to any host are allowed, because
+/// the addresses of the other members are not known in advance.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                       connect-src *; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
-/// The file of a path, if it is the console's.
+/// Returns the console file at `path`, if there is one.
 pub fn file(path: &str) -> Option<Response<Body>> {
     let path = path.strip_suffix('/').unwrap_or(path);
     let (_, kind, text) = FILES.iter().find(|(name, ..)| *name == path)?;
@@ -49,7 +51,7 @@ pub fn file(path: &str) -> Option<Response<Body>> {
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, &POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, &"nosniff"),
-        // An upgraded server has another page.
+        // The files change when the server is upgraded.
         (header::CACHE_CONTROL, &"no-cache"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));

@@ -1,8 +1,8 @@
-//! Proto messages and our own values, both ways, by hand.
+//! Hand-written conversions between protobuf messages and the internal types.
 //!
-//! Every check that needs only the request is made here or in `mvcc::check`, in etcd's order:
-//! unknown enum numbers and missing operations are refused while converting, because our own
-//! types cannot hold them. Nothing is copied: keys and values keep sharing the request's buffer.
+//! Every check that needs only the request is made here or in `mvcc::check`, in etcd's order.
+//! Unknown enum values and missing operations are rejected during conversion, because the internal
+//! types cannot represent them. Keys and values are not copied: they share the request's buffer.
 
 use super::proto::etcdserverpb as pb;
 use super::proto::mvccpb;
@@ -18,7 +18,7 @@ use crate::types::{ApiError, KeyRange, LeaseId, Member, NodeId};
 
 // ---- requests ----
 
-/// Refuses an empty key before an unknown sort option, as etcd does.
+/// Converts a range request. As in etcd, an empty key is reported before an unknown sort option.
 pub fn range_from_proto(r: pb::RangeRequest) -> Result<RangeRequest, ApiError> {
     if r.key.is_empty() {
         return Err(ApiError::EmptyKey);
@@ -71,8 +71,8 @@ pub fn range_to_proto(r: RangeRequest) -> pb::RangeRequest {
     }
 }
 
-/// Refuses an empty key, then a value that comes with ignore_value, then a lease that comes with
-/// ignore_lease.
+/// Converts a put request. It rejects, in this order, an empty key, a value with `ignore_value`,
+/// and a lease with `ignore_lease`.
 pub fn put_from_proto(r: pb::PutRequest) -> Result<PutRequest, ApiError> {
     if r.key.is_empty() {
         return Err(ApiError::EmptyKey);
@@ -115,17 +115,18 @@ pub fn delete_to_proto(r: DeleteRangeRequest) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: r.range.key, range_end: r.range.end, prev_kv: r.prev_kv }
 }
 
-/// etcd's static checks in etcd's order: at each level the number of operations (nested txns get
-/// what their parent left), then empty keys of compares, then each operation of `success` and
-/// of `failure`. The rule on duplicate keys comes after all of these, in `mvcc`.
+/// Converts a transaction, with etcd's static checks in etcd's order. Each level checks the number
+/// of operations (a nested transaction gets its parent's remaining budget), then empty keys in
+/// compares, then each operation of `success` and `failure`. `mvcc` checks for duplicate keys
+/// afterwards.
 pub fn txn_from_proto(r: pb::TxnRequest, ops_max: usize) -> Result<TxnRequest, ApiError> {
     txn_at_depth(r, ops_max, 0)
 }
 
 fn txn_at_depth(r: pb::TxnRequest, ops_max: usize, depth: usize) -> Result<TxnRequest, ApiError> {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    // A txn nested this deep has used up any sensible number of operations; the log's decoder
-    // would refuse it.
+    // A transaction nested this deeply exceeds any reasonable operation limit, and the decoder of
+    // Raft log entries would reject it.
     if ops > ops_max || depth >= TXN_DEPTH_MAX {
         return Err(ApiError::TooManyOps);
     }
@@ -156,7 +157,7 @@ fn op_from_proto(op: pb::RequestOp, left: usize, depth: usize) -> Result<Request
 
 fn compare_from_proto(c: pb::Compare) -> Compare {
     use pb::compare::TargetUnion;
-    // The operand counts only when it is the one that the target names.
+    // An operand that does not match the target is treated as zero or empty.
     let target = match (c.target, c.target_union) {
         (0, Some(TargetUnion::Version(v))) => CompareTarget::Version(v),
         (0, _) => CompareTarget::Version(0),
@@ -175,8 +176,8 @@ fn compare_from_proto(c: pb::Compare) -> Compare {
         1 => (CompareResult::Greater, target),
         2 => (CompareResult::Less, target),
         3 => (CompareResult::NotEqual, target),
-        // etcd's switch knows no such result and lets the compare hold, unless it is one of values
-        // and there is no key.
+        // In etcd, a compare with an unknown result succeeds, unless it compares values and the key
+        // does not exist.
         _ if matches!(target, CompareTarget::Value(_)) => {
             (CompareResult::Greater, CompareTarget::Version(0))
         }
@@ -228,7 +229,7 @@ pub fn compact_from_proto(r: pb::CompactionRequest) -> CompactRequest {
     CompactRequest { revision: r.revision, physical: r.physical }
 }
 
-/// `None` when the action or the kind is a number this version does not know.
+/// Converts an alarm request. Returns `None` if the action or the alarm type is unknown.
 pub fn alarm_from_proto(r: &pb::AlarmRequest) -> Option<AlarmRequest> {
     let action = match r.action {
         0 => AlarmAction::Get,
@@ -315,7 +316,8 @@ pub fn txn_reply_to_proto(header: pb::ResponseHeader, reply: TxnReply) -> pb::Tx
     }
 }
 
-/// Inner headers carry only a revision; a nested txn's header is there and empty.
+/// Converts the reply to one operation of a transaction. Its header has only a revision, and a
+/// nested transaction's header is present but empty.
 pub fn reply_op_to_proto(op: ReplyOp) -> pb::ResponseOp {
     use pb::response_op::Response;
     let at = |revision| Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() });

@@ -1,6 +1,7 @@
-//! How long a client waits: what it says in `grpc-timeout`, and the end of the RPC at that time.
+//! Client deadlines from the `grpc-timeout` header.
 //!
-//! Whatever an RPC waits for then, it is dropped, and with it the work that nobody wants any more.
+//! When the deadline passes, the RPC's future is dropped, which cancels whatever work the RPC was
+//! waiting for.
 
 use super::front::Front;
 use crate::io::{BoxFuture, Mono};
@@ -11,18 +12,19 @@ use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 pub struct Deadline {
-    /// Of the thread that serves the RPC: nobody else counts its references.
+    /// Provides the clock. It belongs to the RPC's own thread, so its reference count is not
+    /// contended.
     front: Front,
     at: Mono,
-    /// Set once the RPC has to wait for something: most never do, or not for long.
+    /// Created only once the RPC has to wait, because most RPCs finish at once or soon.
     timer: Option<BoxFuture<()>>,
 }
 
 impl Deadline {
-    /// `None` for a client that waits for ever, or says what nobody understands.
+    /// Returns the request's deadline, or `None` if the header is missing or invalid.
     pub fn of(headers: &HeaderMap, front: &Front) -> Option<Deadline> {
-        let patience = parse(headers.get("grpc-timeout")?.to_str().ok()?)?;
-        let at = front.node().now() + patience;
+        let timeout = parse(headers.get("grpc-timeout")?.to_str().ok()?)?;
+        let at = front.node().now() + timeout;
         Some(Deadline { front: front.clone(), at, timer: None })
     }
 
@@ -32,20 +34,21 @@ impl Deadline {
     }
 }
 
-/// What the client hears, in Go's words.
+/// Returns the status for an expired deadline, with Go's message.
 pub fn exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// The same in the middle of a message: the stream is reset as if the client had cancelled it, which
-/// it takes for its own deadline. After trailers it would call the message broken.
-pub fn exceeded_within() -> Status {
+/// Returns the error for a deadline that expires in the middle of a message. It resets the stream
+/// with `CANCEL`, which the client attributes to its own deadline. Trailers would make the client
+/// report a malformed message instead.
+pub fn exceeded_mid_message() -> Status {
     let mut status = exceeded();
     status.set_source(Arc::new(h2::Error::from(h2::Reason::CANCEL)));
     status
 }
 
-/// Up to eight digits and a unit.
+/// Parses a `grpc-timeout` value: up to eight digits followed by a unit.
 fn parse(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {

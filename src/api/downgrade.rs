@@ -1,10 +1,10 @@
-//! The Downgrade RPC: the job that etcd keeps while its members go back to an older release.
+//! The Downgrade RPC, with which etcd tracks a downgrade of its members to an older release.
 //!
-//! The checks, the job and the answers are etcd 3.6's. What the job sets going there (members
-//! lower the cluster version and the format of their files, and it ends by itself once all run
-//! the older release) has nothing to act on here: every release of Quorate speaks one version of
-//! etcd's API and reads its own files. So the job is kept, told by Status, and ends when it is
-//! cancelled; no member changes.
+//! The validation, the recorded job and the responses match etcd 3.6. In etcd, the job makes
+//! members lower the cluster version and their storage format, and ends once all run the older
+//! release. That does not apply here, because every Quorate release implements one version of
+//! etcd's API and reads its own file format. The job is only recorded and reported by Status until
+//! it is cancelled. No member changes its behaviour.
 
 use super::header::header;
 use super::proto::etcdserverpb as pb;
@@ -14,13 +14,13 @@ use crate::types::version::CLUSTER_VERSION;
 use crate::types::{ApiError, RootCommand};
 use tonic::Status;
 
-/// For Status.
+/// Returns the downgrade job for the Status response.
 pub fn info(node: &NodeHandle) -> pb::DowngradeInfo {
     let target = node.downgrade_target();
     pb::DowngradeInfo { enabled: target.is_some(), target_version: target.unwrap_or_default() }
 }
 
-pub async fn answer(
+pub async fn handle(
     node: &NodeHandle,
     request: &pb::DowngradeRequest,
 ) -> Result<pb::DowngradeResponse, Status> {
@@ -33,7 +33,7 @@ pub async fn answer(
             set(node, target).await?;
         }
         Ok(DowngradeAction::Cancel) => {
-            // etcd 3.6 logs what goes wrong here, and answers that all is well.
+            // etcd 3.6 logs a failed cancellation and still reports success.
             if let Err(error) = cancel(node).await {
                 tracing::warn!(?error, "failed to cancel downgrade");
             }
@@ -47,7 +47,7 @@ pub async fn answer(
     })
 }
 
-/// The target in full, if the cluster may go there now.
+/// Checks that a downgrade to `version` may start now, and returns the target as `X.Y.0`.
 async fn validate(node: &NodeHandle, version: &str) -> Result<String, ApiError> {
     let (major, minor) = target_of(version).ok_or(ApiError::DowngradeFormat)?;
     node.read_barrier().await?;
@@ -73,8 +73,8 @@ async fn set(node: &NodeHandle, target: String) -> Result<(), ApiError> {
     node.propose_root(RootCommand::SetDowngrade { target }).await.map(drop)
 }
 
-/// A version as etcd reads it: `X.Y` or `X.Y.Z`, with a suffix of either kind; of it only `X.Y`
-/// counts.
+/// Parses a target version as etcd does: `X.Y`, or `X.Y.Z` with an optional pre-release or build
+/// suffix. Returns `X` and `Y`.
 fn target_of(text: &str) -> Option<(i64, i64)> {
     major_minor(text).or_else(|| major_minor(&format!("{text}.0")))
 }

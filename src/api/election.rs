@@ -1,10 +1,10 @@
-//! The Election service: one leader at a time for a name, and what it proclaims.
+//! The Election service: elects one leader at a time for a name, and publishes the leader's value.
 
 use super::caller::caller_of;
 use super::convert::key_value_to_proto;
 use super::proto::v3electionpb as pb;
 use super::proto::v3electionpb::election_server::Election;
-use super::recipe::{Entered, Recipe, Undo, Watched, below, created_at, get, key_of, put};
+use super::recipe::{LeaseTxn, Recipe, Undo, RangeWatch, prefix_range, created_at, get, key_of, put};
 use super::unfold::unfold;
 use crate::node::NodeHandle;
 use crate::types::KeyRange;
@@ -33,7 +33,8 @@ fn not_leader() -> Status {
     Status::unknown("election: not leader")
 }
 
-/// Puts a new value into a leader's key, if it is still the leader's.
+/// Updates the value of a leader's key, provided that the key still has the create revision
+/// `created`.
 async fn proclaim(
     recipe: &Recipe,
     key: Bytes,
@@ -46,12 +47,12 @@ async fn proclaim(
         success: vec![put(key.clone(), value.clone(), lease)],
         failure: vec![],
     };
-    let entered = recipe.enter(lease, txn).await?;
-    if !entered.reply.succeeded {
+    let outcome = recipe.txn_with_lease(lease, txn).await?;
+    if !outcome.reply.succeeded {
         return Err(not_leader());
     }
-    entered.made.into_iter().for_each(Undo::keep);
-    Ok(entered.revision)
+    outcome.new_lease.into_iter().for_each(Undo::keep);
+    Ok(outcome.revision)
 }
 
 #[async_trait]
@@ -62,7 +63,7 @@ impl Election for ElectionService {
     ) -> Result<Response<pb::CampaignResponse>, Status> {
         let recipe = self.recipe(&request);
         let request = request.into_inner();
-        let prefix = below(&request.name);
+        let prefix = prefix_range(&request.name);
         let txn = |lease| {
             let key = key_of(&prefix, lease);
             TxnRequest {
@@ -71,26 +72,26 @@ impl Election for ElectionService {
                 failure: vec![get(key)],
             }
         };
-        let Entered { lease, reply, revision, made } = recipe.enter(request.lease, txn).await?;
-        made.into_iter().for_each(Undo::keep);
+        let LeaseTxn { lease, reply, revision, new_lease } = recipe.txn_with_lease(request.lease, txn).await?;
+        new_lease.into_iter().for_each(Undo::keep);
         let key = key_of(&prefix, lease);
-        let mut mine = revision;
+        let mut own_revision = revision;
         let waiting = Undo::put(&recipe, key.clone());
         if !reply.succeeded {
-            // The lease runs already: it goes on, with the value it has now.
+            // This lease is already a candidate. It keeps its position, and its value is updated.
             let found = match reply.replies.into_iter().next() {
                 Some(ReplyOp::Range { reply, .. }) => reply.kvs.into_iter().next(),
                 _ => None,
             };
             let Some(found) = found else { return Err(not_leader()) };
-            mine = found.create_revision;
+            own_revision = found.create_revision;
             if found.value != request.value {
-                proclaim(&recipe, key.clone(), mine, request.value, lease.0).await?;
+                proclaim(&recipe, key.clone(), own_revision, request.value, lease.0).await?;
             }
         }
-        recipe.wait_for_older(&prefix, mine - 1).await?;
+        recipe.wait_for_older(&prefix, own_revision - 1).await?;
         waiting.keep();
-        let leader = pb::LeaderKey { name: request.name, key, rev: mine, lease: lease.0 };
+        let leader = pb::LeaderKey { name: request.name, key, rev: own_revision, lease: lease.0 };
         let header = recipe.header(revision);
         Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))
     }
@@ -112,9 +113,9 @@ impl Election for ElectionService {
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<pb::LeaderResponse>, Status> {
         let recipe = self.recipe(&request);
-        let (owner, revision) = recipe.owner(&below(&request.into_inner().name)).await?;
+        let (owner, revision) = recipe.owner(&prefix_range(&request.into_inner().name)).await?;
         let owner = owner.ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(Response::new(answer(&recipe, owner, revision)))
+        Ok(Response::new(leader_response(&recipe, owner, revision)))
     }
 
     async fn observe(
@@ -124,12 +125,12 @@ impl Election for ElectionService {
         let recipe = self.recipe(&request);
         let observer = Observer {
             recipe,
-            prefix: below(&request.into_inner().name),
-            told: VecDeque::new(),
-            watched: None,
+            prefix: prefix_range(&request.into_inner().name),
+            responses: VecDeque::new(),
+            range_watch: None,
         };
-        let told = unfold(Some(observer), |observer| async move { observer?.next().await });
-        Ok(Response::new(Box::pin(told)))
+        let stream = unfold(Some(observer), |observer| async move { observer?.next().await });
+        Ok(Response::new(Box::pin(stream)))
     }
 
     async fn resign(
@@ -139,7 +140,7 @@ impl Election for ElectionService {
         let recipe = self.recipe(&request);
         let leader = request.into_inner().leader.ok_or_else(leader_missing)?;
         let range = KeyRange::single(leader.key.clone());
-        // Who does not lead any more has nothing to give up.
+        // If the caller is no longer the leader, the compare fails and nothing is deleted.
         let txn = TxnRequest {
             compare: vec![created_at(leader.key, leader.rev)],
             success: vec![RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false })],
@@ -150,25 +151,26 @@ impl Election for ElectionService {
     }
 }
 
-fn answer(recipe: &Recipe, kv: KeyValue, revision: i64) -> pb::LeaderResponse {
+fn leader_response(recipe: &Recipe, kv: KeyValue, revision: i64) -> pb::LeaderResponse {
     pb::LeaderResponse { header: recipe.header(revision), kv: Some(key_value_to_proto(kv)) }
 }
 
-/// Follows a name: its leader, what the leader proclaims, and whoever leads next.
+/// The state of an Observe stream, which reports the current leader, its proclamations, and each
+/// later leader.
 struct Observer {
     recipe: Recipe,
     prefix: KeyRange,
-    told: VecDeque<pb::LeaderResponse>,
-    /// The leader's key, while one leads.
-    watched: Option<Watched>,
+    responses: VecDeque<pb::LeaderResponse>,
+    /// A watch on the current leader's key, if there is a leader.
+    range_watch: Option<RangeWatch>,
 }
 
 impl Observer {
-    /// The next answer, and who follows on: nobody after an error.
+    /// Returns the next response and the state to continue with, which is `None` after an error.
     async fn next(mut self) -> Option<(Result<pb::LeaderResponse, Status>, Option<Observer>)> {
         loop {
-            if let Some(told) = self.told.pop_front() {
-                return Some((Ok(told), Some(self)));
+            if let Some(response) = self.responses.pop_front() {
+                return Some((Ok(response), Some(self)));
             }
             if let Err(status) = self.step().await {
                 return Some((Err(status), None));
@@ -177,18 +179,18 @@ impl Observer {
     }
 
     async fn step(&mut self) -> Result<(), Status> {
-        if let Some(watched) = &mut self.watched {
-            let Some(events) = watched.next().await? else {
-                self.watched = None;
+        if let Some(range_watch) = &mut self.range_watch {
+            let Some(events) = range_watch.next().await? else {
+                self.range_watch = None;
                 return Ok(());
             };
             for event in events {
                 if event.kind == EventKind::Delete {
-                    self.watched = None;
+                    self.range_watch = None;
                     return Ok(());
                 }
                 let revision = event.kv.mod_revision;
-                self.told.push_back(answer(&self.recipe, event.kv, revision));
+                self.responses.push_back(leader_response(&self.recipe, event.kv, revision));
             }
             return Ok(());
         }
@@ -203,16 +205,17 @@ impl Observer {
             }
         };
         let key = KeyRange::single(owner.key.clone());
-        self.watched = Some(self.recipe.watch(key, revision + 1)?);
-        self.told.push_back(answer(&self.recipe, owner, revision));
+        self.range_watch = Some(self.recipe.watch(key, revision + 1)?);
+        self.responses.push_back(leader_response(&self.recipe, owner, revision));
         Ok(())
     }
 }
 
-/// `None` when the past was compacted: look again.
-async fn first_put(watched: &mut Watched) -> Result<Option<KeyValue>, Status> {
+/// Waits for the first put event. Returns `None` if the watched revisions were compacted, in which
+/// case the caller must read again.
+async fn first_put(range_watch: &mut RangeWatch) -> Result<Option<KeyValue>, Status> {
     loop {
-        let Some(events) = watched.next().await? else { return Ok(None) };
+        let Some(events) = range_watch.next().await? else { return Ok(None) };
         let put = events.into_iter().find(|event| event.kind == EventKind::Put);
         if let Some(put) = put {
             return Ok(Some(put.kv));

@@ -1,8 +1,7 @@
-//! The one table from `ApiError` to a gRPC code and text.
+//! The table that maps each `ApiError` to a gRPC code and message.
 //!
-//! Clients compare the text, not only the code, so both are etcd's to the letter, the places
-//! included where etcd's server answers with another code than its own client library declares
-//! (marked "on the wire").
+//! Clients compare the message as well as the code, so both match etcd exactly. That includes the
+//! cases where etcd's server sends a different code from the one that its client library declares.
 
 use crate::node::NodeHandle;
 use crate::node::readiness::CatchingUp;
@@ -14,14 +13,14 @@ use tonic::{Code, Status};
 
 macro_rules! table {
     ($($(#[doc = $note:literal])* $error:ident $({ $($field:tt)* })? => $code:ident, $text:literal;)*) => {
-        /// The code and text of one refusal.
+        /// Returns the gRPC code and message for an error.
         pub fn row(error: &ApiError) -> (Code, &'static str) {
             match error {
                 $(ApiError::$error { .. } => (Code::$code, $text),)*
             }
         }
 
-        /// Every refusal there is, for tests that go through the table.
+        /// Every error variant, for tests that iterate over the table.
         #[cfg(any(test, feature = "inside"))]
         pub const ALL: &[ApiError] = &[$(ApiError::$error $({ $($field)* })?),*];
     };
@@ -42,7 +41,7 @@ table! {
     LeaseExists => FailedPrecondition, "etcdserver: lease already exists";
     LeaseTtlTooLarge => OutOfRange, "etcdserver: too large lease TTL";
     RequestTooLarge => InvalidArgument, "etcdserver: request is too large";
-    /// Declared ResourceExhausted; on the wire it is Unknown.
+    /// etcd's client library declares `ResourceExhausted`, but its server sends `Unknown`.
     TooManyRequests => Unknown, "etcdserver: too many requests";
     MemberNotFound => NotFound, "etcdserver: member not found";
     NoLeader => Unavailable, "etcdserver: no leader";
@@ -59,7 +58,7 @@ table! {
     MemberIdExists => FailedPrecondition, "etcdserver: member ID already exist";
     PeerUrlExists => FailedPrecondition, "etcdserver: Peer URLs already exists";
     BadMemberUrls => InvalidArgument, "etcdserver: given member URLs are invalid";
-    /// Declared FailedPrecondition; on the wire it is Unknown.
+    /// etcd's client library declares `FailedPrecondition`, but its server sends `Unknown`.
     NotEnoughStarted => Unknown, "etcdserver: re-configuration failed due to not enough started members";
     NotLearner => FailedPrecondition, "etcdserver: can only promote a learner member";
     LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
@@ -85,10 +84,11 @@ table! {
     DowngradeFormat => InvalidArgument, "etcdserver: wrong downgrade target version format";
     DowngradeTarget => InvalidArgument, "etcdserver: invalid downgrade target version";
     DowngradeInProgress => FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
-    /// Unavailable would have etcd's clients ask again at once, and for ever.
+    /// `Unavailable` would make etcd's clients retry immediately and forever.
     KeyspaceNotFound => NotFound, "quorate: keyspace not found";
     KeyspaceExists => AlreadyExists, "quorate: a keyspace with this name already exists, but with a different quota, state, replica count or restore source";
-    /// It comes back: whoever watches or keeps a lease goes on then.
+    /// Suspension is temporary, so the code is retryable: watches and lease keep-alives resume
+    /// afterwards.
     KeyspaceSuspended => Unavailable, "quorate: keyspace is suspended";
     BadKeyspaceName => InvalidArgument, "quorate: invalid keyspace name: use 1 to 63 lowercase letters, digits and hyphens, with no hyphen at either end; \"default\" is reserved";
     TooManyKeyspaces => ResourceExhausted, "quorate: too many keyspaces";
@@ -101,16 +101,18 @@ table! {
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached; retry the request";
     KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member, so its replicas cannot be moved; to get a movable copy, clone the keyspace with --replicas";
     BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
-    /// The status adds what to do.
+    /// The conversion to `Status` appends the remedy.
     DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
-    /// The status adds the version and the members that hold it back.
+    /// The conversion to `Status` appends the required version and the members that block the
+    /// upgrade.
     ClusterVersionTooLow { needed: ClusterVersion::V2, held_back_by: String::new() } => FailedPrecondition, "quorate: the cluster version is too low";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: cluster-wide requests are not allowed in a named keyspace: ask in the default keyspace";
-    /// Not in etcd's table, so Unknown, in the words of its auth package.
+    /// etcd's table lacks this error, so the code is `Unknown` and the message is that of etcd's
+    /// auth package.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";
 }
 
-/// A refusal as a gRPC answer.
+/// Converts an error to a gRPC status, adding details for the variants that carry any.
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Status {
         let (code, text) = row(&error);
@@ -163,9 +165,9 @@ pub(super) fn in_keyspace(node: &NodeHandle, error: ApiError) -> Status {
     Status::new(code, format!("{text} of {max}; to raise it, run `{raise}`"))
 }
 
-/// What a learner leaves to the others. A client goes on to another member only if it hears the code
-/// that servers of its own release use: up to 3.5 that is another one. `version` is what it says of
-/// itself (`client-api-version`).
+/// Returns the error for an RPC that a learner does not serve. `version` is the client's
+/// `client-api-version` header. A client fails over to another member only on the code that servers
+/// of its own release send, which up to etcd 3.5 is `Unavailable`.
 pub fn not_for_learners(version: Option<&[u8]>) -> Status {
     let status = Status::from(ApiError::NotSupportedForLearner);
     let minor = version
@@ -179,7 +181,8 @@ pub fn not_for_learners(version: Option<&[u8]>) -> Status {
     }
 }
 
-/// The answer of a member that has not caught up. Clients retry it, or try another member.
+/// Returns the error of a member that has not caught up. Clients retry the request, or try another
+/// member.
 pub fn catching_up(why: &CatchingUp) -> Status {
     Status::unavailable(format!("quorate: {why}"))
 }
@@ -196,7 +199,8 @@ mod tests {
         assert_eq!(not_for_learners(None).code(), Code::FailedPrecondition);
     }
 
-    /// Every row, written a second time by code: a changed text or code must be changed twice.
+    /// Repeats the table with numeric codes, so that a code or message cannot be changed by
+    /// accident.
     #[test]
     fn the_table_is_etcds() {
         use ApiError::*;
@@ -251,7 +255,8 @@ mod tests {
         ];
         for (code, text, error) in rows {
             let status = Status::from(error.clone());
-            // Canceled is 1; the protocol's own spelling is CANCELLED.
+            // Codes are compared as numbers because their names vary: 1 is `Canceled` in Go and
+            // `CANCELLED` in the protocol.
             assert_eq!(status.code() as i32, code, "{error:?}");
             assert_eq!(status.message(), format!("etcdserver: {text}"), "{error:?}");
         }

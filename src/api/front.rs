@@ -1,8 +1,9 @@
-//! What every request meets first: which RPC it is, whether this member may answer it now, and
-//! what is counted of it.
+//! The entry point for every client request: keyspace routing, admission, dispatch to a service,
+//! and per-RPC metrics.
 //!
-//! Requests are dispatched by hand rather than by a router: there are a few services, the path
-//! says which, and a put pays for nothing else. What is not gRPC goes to `http`.
+//! Requests are dispatched with a `match` instead of a router. There are only a few services and
+//! the path identifies the service, so a put pays for nothing else. Requests that are not gRPC go
+//! to `http`.
 
 use super::caller::{self, CertificateName, Credentials};
 use super::checks::Checks;
@@ -13,12 +14,12 @@ use super::gateway;
 use super::grpc::server::Incoming;
 use super::health::HealthService;
 use super::http::{self as pages, HttpOptions};
-use super::intake::{self, Begun, Intake};
+use super::intake::{self, InFlight, MeteredBody};
 use super::keyspaces::KeyspacesService;
 use super::kv::KvService;
 use super::lease::LeaseService;
 use super::lock::LockService;
-use super::long::Long;
+use super::long::LargeBodySlot;
 use super::maintenance::MaintenanceService;
 use super::members::ClusterService;
 use super::naming::Naming;
@@ -53,28 +54,28 @@ use tonic::body::Body as TonicBody;
 use tonic::codegen::{Body, StdError, http};
 use tonic::{Code, Status};
 
-/// All services of one keyspace on one serving thread. Cloning counts a reference.
+/// The services of one keyspace on one client thread. Cloning only increments a reference count.
 #[derive(Clone)]
 pub struct Front(Arc<Services>);
 
-/// What all keyspaces have in common on a thread.
+/// The configuration and state that all keyspaces share on one client thread.
 #[derive(Clone)]
 pub struct Setup {
     pub options: Arc<AuthOptions>,
     pub counters: Arc<Counters>,
-    /// Every thread's, for /metrics.
+    /// The counters of all client threads, for `/metrics`.
     pub shards: Arc<[Arc<Counters>]>,
     pub http: Arc<HttpOptions>,
     pub naming: Arc<Naming>,
     pub traces: Option<Tracer>,
     pub relay: Arc<Relay>,
-    /// For /metrics, whose text takes a while to write: one at a time, so that whoever asks for it
-    /// many times over does not keep the thread from the others.
+    /// Allows one `/metrics` request at a time. Rendering the page is slow, so a client that sends
+    /// many such requests could otherwise starve the thread's other connections.
     pub metrics_turn: Arc<Semaphore>,
 }
 
 impl Setup {
-    /// With everything else as it is without flags.
+    /// Creates a setup whose remaining fields have their default values.
     pub fn new(
         options: Arc<AuthOptions>,
         counters: Arc<Counters>,
@@ -95,37 +96,39 @@ impl Setup {
     }
 }
 
-/// Who is called what, as of one state of the cluster.
+/// A cache for routing requests to keyspaces, valid for one version of the root group's state.
 #[derive(Default)]
-struct Known {
+struct RouteCache {
     root: Arc<RootState>,
-    /// Host names of the members.
+    /// Host names in the members' client URLs.
     members: BTreeSet<String>,
-    /// The other keyspaces that were asked for here lately, by name.
-    further: BTreeMap<String, Further>,
+    /// The named keyspaces that were requested recently on this thread, by name.
+    cached: BTreeMap<String, CachedKeyspace>,
 }
 
-struct Further {
+/// A named keyspace in the routing cache.
+struct CachedKeyspace {
     group: GroupId,
-    /// Its services, once they were needed. They keep it from being folded.
+    /// The keyspace's services, created on first use. They prevent the keyspace from being evicted.
     front: Option<Front>,
     is_used: bool,
 }
 
-/// Who answers for a keyspace.
-enum Found {
-    Here(Front),
-    Folded(GroupId),
-    At(NodeId),
+/// Where a keyspace is served: on this member, on this member once it has been loaded, or on
+/// another member.
+enum Location {
+    Local(Front),
+    Evicted(GroupId),
+    Remote(NodeId),
 }
 
 struct Services {
     node: NodeHandle,
     setup: Setup,
     message_bytes_max: usize,
-    /// Its name, if it is not the default keyspace.
+    /// The keyspace's name, or `None` for the default keyspace.
     keyspace: Option<String>,
-    known: Mutex<Known>,
+    routes: Mutex<RouteCache>,
     kv: KvService,
     watch: WatchService,
     lease: LeaseService,
@@ -139,25 +142,25 @@ struct Services {
 }
 
 impl Front {
-    /// One for each serving thread, for the default keyspace.
+    /// Creates the services of the default keyspace. Call it once per client thread.
     pub fn new(node: &NodeHandle, setup: Setup) -> Front {
         Front::of(node.of_thread(), None, setup)
     }
 
-    /// `Server::start` for fronts. What is generic is compiled where it is called, and this package is the one that
-    /// every build optimises.
+    /// Calls `Server::start` with `Front` as the handler. Generic code is compiled in the calling
+    /// package, so this wrapper keeps the server in the library, which every build optimises.
     pub fn serve(
         ports: Vec<OpenPort>,
-        strangers: mpsc::Receiver<Guest>,
+        peer_port_http: mpsc::Receiver<Guest>,
         options: &ServerOptions,
         shards: &Arc<[Arc<Counters>]>,
         make: &dyn Fn(Arc<Counters>) -> Front,
     ) -> std::io::Result<Server> {
-        Server::start(ports, Some(strangers), options, shards, make)
+        Server::start(ports, Some(peer_port_http), options, shards, make)
     }
 
     fn of(node: NodeHandle, keyspace: Option<String>, setup: Setup) -> Front {
-        // Received bytes are bounded so; what is sent is as large as it is.
+        // This limit applies to received messages. Responses have no size limit.
         let bytes = node.limits().request_bytes_max + GRPC_OVERHEAD_BYTES;
         let Setup { options, counters, naming, relay, .. } = setup.clone();
         let watch = WatchService::new(node.clone(), options.clone(), bytes, counters.clone());
@@ -175,35 +178,36 @@ impl Front {
             upgrade: UpgradeService { node: node.clone() },
             message_bytes_max: bytes,
             keyspace,
-            known: Mutex::default(),
+            routes: Mutex::default(),
             node,
             setup,
         }))
     }
 
-    /// What was relayed once is not relayed again: members may differ on where a keyspace is.
-    fn find(&self, name: &str, via: &Via) -> Result<Found, ApiError> {
-        let mut known = self.0.known();
-        let Known { root, further, .. } = &mut *known;
-        if !further.contains_key(name) {
+    /// Looks up where the keyspace `name` is served. A forwarded request is never forwarded again,
+    /// because members may disagree about a keyspace's location.
+    fn find(&self, name: &str, via: &Via) -> Result<Location, ApiError> {
+        let mut routes = self.0.routes();
+        let RouteCache { root, cached, .. } = &mut *routes;
+        if !cached.contains_key(name) {
             match root.catalogue.find(name).ok_or(ApiError::KeyspaceNotFound)? {
-                GroupId::ROOT => return Ok(Found::Here(self.clone())),
+                GroupId::ROOT => return Ok(Location::Local(self.clone())),
                 group => {
-                    further.insert(name.to_string(), Further { group, front: None, is_used: true })
+                    cached.insert(name.to_string(), CachedKeyspace { group, front: None, is_used: true })
                 }
             };
         }
-        let Further { group, front, is_used } = further.get_mut(name).expect("it is there by now");
+        let CachedKeyspace { group, front, is_used } = cached.get_mut(name).expect("the entry exists or was just inserted");
         *is_used = true;
-        if let Some(home) = self.0.node.home_of(*group).filter(|_| !via.is_relayed) {
-            return Ok(Found::At(home));
+        if let Some(host_id) = self.0.node.home_of(*group).filter(|_| !via.is_relayed) {
+            return Ok(Location::Remote(host_id));
         }
         if front.is_none() {
             let of = |node| Front::of(node, Some(name.to_string()), self.0.setup.clone());
             *front = self.0.node.of_group(*group).map(of);
         }
-        let folded = || self.0.node.figures(*group).map(|_| Found::Folded(*group));
-        front.clone().map(Found::Here).or_else(folded).ok_or(ApiError::KeyspaceElsewhere)
+        let evicted = || self.0.node.figures(*group).map(|_| Location::Evicted(*group));
+        front.clone().map(Location::Local).or_else(evicted).ok_or(ApiError::KeyspaceElsewhere)
     }
 
     fn route<B>(&self, name: String, request: http::Request<B>, via: &Via) -> Answering
@@ -211,34 +215,37 @@ impl Front {
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
         match self.find(&name, via) {
-            Ok(found) => self.answer_by(found, &name, request, via),
-            Err(_) => self.answer_within(name, None, request, via.clone()),
+            Ok(found) => self.dispatch(found, &name, request, via),
+            Err(_) => self.route_after_wait(name, None, request, via.clone()),
         }
     }
 
-    /// Until the root group has caught up, the catalogue may be out of date on which keyspace has the name, and where.
+    /// Routes a request once the root group has caught up. Until then, the catalogue may be stale
+    /// about which keyspace has the name and where that keyspace is.
     fn route_when_current<B>(&self, name: String, request: http::Request<B>, via: Via) -> Answering
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
-        let (front, begun) = (self.clone(), Begun::new(&via.load, &self.0.setup.counters));
+        let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
         Answering::of(async move {
-            if begun.is_too_many() {
-                return refusal(is_grpc(&request), &intake::refusal());
+            if in_flight.is_over_limit() {
+                return refusal(is_grpc(&request), &intake::too_many_requests());
             }
             if let Err(why) = front.0.node.wait_current().await {
                 return refusal(is_grpc(&request), &errors::catching_up(&why));
             }
-            drop(begun);
+            drop(in_flight);
             front.route(name, request, &via).await.map(TonicBody::new)
         })
     }
 
-    /// Answers in a keyspace that is `folded`, or that this member has not heard of: another may have, a moment ago.
-    fn answer_within<B>(
+    /// Routes a request again after loading the evicted group `evicted`, or, if that is `None`,
+    /// after a read barrier. The barrier finds a keyspace that was just created through another
+    /// member.
+    fn route_after_wait<B>(
         &self,
         name: String,
-        folded: Option<GroupId>,
+        evicted: Option<GroupId>,
         request: http::Request<B>,
         via: Via,
     ) -> Answering
@@ -248,23 +255,23 @@ impl Front {
         let front = self.clone();
         Answering::of(async move {
             let node = &front.0.node;
-            let heard = match folded {
+            let waited = match evicted {
                 Some(group) => Ok(node.unfold(group).await),
                 None => node.read_barrier().await.map(|()| None),
             };
             match front.find(&name, &via) {
-                Ok(Found::Folded(_)) if folded.is_some() => {
+                Ok(Location::Evicted(_)) if evicted.is_some() => {
                     refusal(is_grpc(&request), &ApiError::Stopped.into())
                 }
-                Ok(found) => front.answer_by(found, &name, request, &via).await.map(TonicBody::new),
-                Err(error) => refusal(is_grpc(&request), &heard.err().unwrap_or(error).into()),
+                Ok(found) => front.dispatch(found, &name, request, &via).await.map(TonicBody::new),
+                Err(error) => refusal(is_grpc(&request), &waited.err().unwrap_or(error).into()),
             }
         })
     }
 
-    fn answer_by<B>(
+    fn dispatch<B>(
         &self,
-        found: Found,
+        found: Location,
         name: &str,
         request: http::Request<B>,
         via: &Via,
@@ -272,30 +279,30 @@ impl Front {
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
-        let home = match found {
-            Found::Here(front) => return front.answer_here(request, via),
-            Found::Folded(group) => {
-                return self.answer_within(name.to_string(), Some(group), request, via.clone());
+        let host_id = match found {
+            Location::Local(front) => return front.handle_locally(request, via),
+            Location::Evicted(group) => {
+                return self.route_after_wait(name.to_string(), Some(group), request, via.clone());
             }
-            Found::At(home) => home,
+            Location::Remote(host_id) => host_id,
         };
         let Setup { http, counters, relay, .. } = &self.0.setup;
         let is_rpc = is_grpc(&request) && via.serves.grpc();
-        if !is_rpc && !via.is_secure && http.strange_host(&request).is_some() {
-            // That is refused alike in every keyspace.
-            return self.answer_here(request, via);
+        if !is_rpc && !via.is_secure && http.disallowed_host(&request).is_some() {
+            // The host whitelist applies to all keyspaces, so the request is rejected locally.
+            return self.handle_locally(request, via);
         }
-        let begun = Begun::new(&via.load, counters);
-        if begun.is_too_many() {
-            return Answering::of(std::future::ready(refusal(is_rpc, &intake::refusal())));
+        let in_flight = InFlight::new(&via.load, counters);
+        if in_flight.is_over_limit() {
+            return Answering::of(std::future::ready(refusal(is_rpc, &intake::too_many_requests())));
         }
         let mut request =
-            request.map(|body| TonicBody::new(Intake::new(body, is_rpc, &via.load, counters)));
+            request.map(|body| TonicBody::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
         relay::tell_way(request.headers_mut(), name, via);
-        Answering::of(relay::pass(relay.to(&self.0.node, home), request, is_rpc, begun))
+        Answering::of(relay::pass(relay.to(&self.0.node, host_id), request, is_rpc, in_flight))
     }
 
-    fn answer_here<B>(&self, mut request: http::Request<B>, via: &Via) -> Answering
+    fn handle_locally<B>(&self, mut request: http::Request<B>, via: &Via) -> Answering
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
@@ -304,13 +311,13 @@ impl Front {
             if let Some(name) = self.0.certificate(via) {
                 request.extensions_mut().insert(name);
             }
-            let begun = Begun::new(&via.load, counters);
+            let in_flight = InFlight::new(&via.load, counters);
             let request =
-                request.map(|body| TonicBody::new(Intake::new(body, true, &via.load, counters)));
-            return self.rpc(request, Some(begun));
+                request.map(|body| TonicBody::new(MeteredBody::new(body, true, &via.load, counters)));
+            return self.rpc(request, Some(in_flight));
         }
         let request =
-            request.map(|body| TonicBody::new(Intake::new(body, false, &via.load, counters)));
+            request.map(|body| TonicBody::new(MeteredBody::new(body, false, &via.load, counters)));
         Answering::of(pages::answer(self.clone(), request, via.serves, via.is_secure))
     }
 }
@@ -320,7 +327,7 @@ fn is_grpc<B>(request: &http::Request<B>) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// What is answered before it is known who would answer.
+/// Builds a gRPC or JSON error response for a request that is rejected before it reaches a service.
 pub(super) fn refusal(is_grpc: bool, status: &Status) -> http::Response<TonicBody> {
     match is_grpc {
         true => status.clone().into_http(),
@@ -329,49 +336,53 @@ pub(super) fn refusal(is_grpc: bool, status: &Status) -> http::Response<TonicBod
 }
 
 impl Services {
-    /// As the cluster is now.
-    fn known(&self) -> MutexGuard<'_, Known> {
-        let (root, known) = (self.node.root(), self.known.lock());
-        let mut known = known.unwrap_or_else(PoisonError::into_inner);
-        if !Arc::ptr_eq(&known.root, &root) {
+    /// Locks the routing cache, and resets it if the root group's state has changed.
+    fn routes(&self) -> MutexGuard<'_, RouteCache> {
+        let (root, routes) = (self.node.root(), self.routes.lock());
+        let mut routes = routes.unwrap_or_else(PoisonError::into_inner);
+        if !Arc::ptr_eq(&routes.root, &root) {
             let urls = root.members.values().flat_map(|member| &member.client_urls);
             let urls = urls.filter_map(|url| Url::parse(url).ok());
             let members = urls.map(|url| url.host().to_ascii_lowercase()).collect();
-            *known = Known { root, members, further: BTreeMap::new() };
+            *routes = RouteCache { root, members, cached: BTreeMap::new() };
         }
-        known
+        routes
     }
 
-    async fn forget_unused(&self) {
+    /// Periodically drops the cached keyspaces that were not used since the last pass, so that they
+    /// can be evicted.
+    async fn prune_routes(&self) {
         loop {
             self.node.sleep_until(self.node.now() + self.node.fold_time()).await;
-            self.known().further.retain(|_, further| std::mem::take(&mut further.is_used));
+            self.routes().cached.retain(|_, cached| std::mem::take(&mut cached.is_used));
         }
     }
 
-    /// The user that a certificate names. One authority may sign for everybody: in a further keyspace it has
-    /// to say which one it means, as `user@keyspace`.
+    /// Returns the user that the client certificate identifies. One CA may sign the certificates of
+    /// all keyspaces, so a named keyspace accepts only a common name of the form `user@keyspace`.
     fn certificate(&self, via: &Via) -> Option<CertificateName> {
-        let shown = via.certificate.as_ref()?;
-        let Some(keyspace) = &self.keyspace else { return Some(shown.clone()) };
-        let user = shown.0.strip_suffix(keyspace.as_str())?.strip_suffix('@')?;
+        let common_name = via.certificate.as_ref()?;
+        let Some(keyspace) = &self.keyspace else { return Some(common_name.clone()) };
+        let user = common_name.0.strip_suffix(keyspace.as_str())?.strip_suffix('@')?;
         Some(CertificateName(user.to_string()))
     }
 
-    /// Calls the service; while users count, only once it is known who asks.
-    async fn call_as_asked(
+    /// Authenticates the caller if auth is enabled, applies the keyspace's rate limit, and calls
+    /// the service.
+    async fn authenticate_and_call(
         self: Arc<Services>,
         rpc: &Rpc,
         mut request: http::Request<TonicBody>,
     ) -> http::Response<TonicBody> {
         let mut is_paced = rpc.is_paced();
-        // Streams tell their user with every message.
-        let later = rpc.kind == rpcs::Kind::BidiStream;
-        if self.node.auth_enabled() && rpc.access != rpcs::Access::Open && !later {
+        // Bidirectional streams authenticate each message themselves.
+        let is_bidi = rpc.kind == rpcs::Kind::BidiStream;
+        if self.node.auth_enabled() && rpc.access != rpcs::Access::Open && !is_bidi {
             let credentials = Credentials::of(request.headers(), request.extensions());
             match caller::admit(&self.node, &self.setup.options, rpc.access, &credentials).await {
-                Ok(Some(asker)) => drop(request.extensions_mut().insert(asker)),
-                // It is refused further on.
+                Ok(Some(user)) => drop(request.extensions_mut().insert(user)),
+                // An anonymous request is rejected later, so it does not count against the rate
+                // limit.
                 Ok(None) => is_paced = false,
                 Err(status) => return status.into_http(),
             }
@@ -381,7 +392,8 @@ impl Services {
         }
         let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
         if method == "Snapshot" {
-            // It fetches the keyspaces that live on other members.
+            // The Snapshot RPC needs the relay to fetch the keyspaces that are hosted on other
+            // members.
             request.extensions_mut().insert(self.setup.relay.clone());
         }
         let call = Incoming { request, message_bytes_max };
@@ -409,7 +421,8 @@ impl Services {
         }
     }
 
-    /// `admit` and `call_as_asked` once this member has caught up: both decide by the applied state.
+    /// Runs `admit` and `authenticate_and_call` once this member has caught up, because both depend
+    /// on the applied state.
     async fn call_when_current(
         self: Arc<Services>,
         rpc: usize,
@@ -422,12 +435,13 @@ impl Services {
         match caught_up
             .and_then(|()| self.admit(Some(rpc), request.uri().path(), request.headers()))
         {
-            Ok(rpc) => self.call_as_asked(&RPCS[rpc], request).await,
+            Ok(rpc) => self.authenticate_and_call(&RPCS[rpc], request).await,
             Err(status) => status.into_http(),
         }
     }
 
-    /// What comes before any service: unknown methods, learners, members without a leader.
+    /// Runs the checks that precede every service, such as for unknown methods, learners and a
+    /// required leader. Returns the RPC's index in `RPCS`.
     fn admit(
         &self,
         rpc: Option<usize>,
@@ -455,15 +469,17 @@ impl Services {
     }
 }
 
-/// Whether the client would rather hear "no leader" than wait.
+/// Returns whether the client asked to fail with "no leader" instead of waiting for a leader.
 fn needs_leader(headers: &http::HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// What ends a stream whose client requires a leader.
+/// A future that resolves when a stream must end because its client requires a leader and there is
+/// none.
 pub type LeaderLost = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// See `NodeHandle::leader_lost`; never, for a client that would rather wait.
+/// Returns `NodeHandle::leader_lost` if the client requires a leader, and otherwise a future that
+/// never resolves.
 pub fn leader_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     if !needs_leader(headers) {
         return Box::pin(std::future::pending());
@@ -480,14 +496,14 @@ impl Answer for Front {
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
-        let is_member = |host: &str| self.0.known().members.contains(host);
+        let is_member = |host: &str| self.0.routes().members.contains(host);
         let relayed = via.is_relayed.then(|| relay::told_way(request.headers(), via));
         let (named, via) = match &relayed {
             Some(via) => (Ok(via.keyspace.clone()), via),
             None => (self.0.setup.naming.named(&request, via, is_member), via),
         };
         match named {
-            Ok(None) => self.answer_here(request, via),
+            Ok(None) => self.handle_locally(request, via),
             Ok(Some(name)) if self.0.node.is_current() || name == DEFAULT_KEYSPACE => {
                 self.route(name, request, via)
             }
@@ -505,20 +521,20 @@ impl Answer for Front {
         async move {
             biased_select! {
                 () = services.node.attend() => {},
-                () = services.forget_unused() => {},
+                () = services.prune_routes() => {},
             }
         }
     }
 }
 
 impl Front {
-    /// Answers one gRPC request: admission, the service, the counters. `begun` is of one that came from
-    /// outside as it is.
-    pub fn rpc(&self, request: http::Request<TonicBody>, begun: Option<Begun>) -> Answering {
+    /// Handles one gRPC request: admits it, calls the service and updates the counters. `in_flight`
+    /// counts the request against its connection, and is `None` for requests from the JSON gateway.
+    pub fn rpc(&self, request: http::Request<TonicBody>, in_flight: Option<InFlight>) -> Answering {
         let services = &self.0;
         let path = request.uri().path();
         let found = rpcs::find(path);
-        let is_too_many = begun.as_ref().is_some_and(Begun::is_too_many);
+        let is_over_limit = in_flight.as_ref().is_some_and(InFlight::is_over_limit);
         let call = found.map(|rpc| {
             let counters = &services.setup.counters;
             counters.start(rpc);
@@ -526,17 +542,17 @@ impl Front {
             let tracer = services.setup.traces.as_ref();
             let span = tracer.and_then(|tracer| tracer.begin(&RPCS[rpc], request.headers()));
             let (front, began) = (self.clone(), services.node.now());
-            Call { rpc, front, began, span, is_over: false, _begun: begun }
+            Call { rpc, front, began, span, is_finished: false, _in_flight: in_flight }
         });
         let deadline = Deadline::of(request.headers(), self);
         let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
         let inner: BoxFuture<_> = match found {
-            _ if is_too_many => refuse(intake::refusal()),
+            _ if is_over_limit => refuse(intake::too_many_requests()),
             Some(rpc) if !services.node.is_current() && RPCS[rpc].needs_state() => {
                 Box::pin(services.clone().call_when_current(rpc, request))
             }
             _ => match services.admit(found, path, request.headers()) {
-                Ok(rpc) => Box::pin(services.clone().call_as_asked(&RPCS[rpc], request)),
+                Ok(rpc) => Box::pin(services.clone().authenticate_and_call(&RPCS[rpc], request)),
                 Err(status) => refuse(status),
             },
         };
@@ -549,40 +565,41 @@ impl Front {
     pub fn http(&self) -> &Arc<HttpOptions> {
         &self.0.setup.http
     }
-    /// Whoever writes the text of /metrics waits for this first.
+    /// Waits until the caller may render `/metrics`. Each thread renders one page at a time.
     pub async fn metrics_turn(&self) -> SemaphorePermit<'_> {
-        let turn = self.0.setup.metrics_turn.acquire().await.expect("nobody closes it");
+        let turn = self.0.setup.metrics_turn.acquire().await.expect("the semaphore is never closed");
         others_first().await;
         turn
     }
-    /// Every serving thread's.
+    /// Returns the counters of all client threads.
     pub fn shards(&self) -> &[Arc<Counters>] {
         &self.0.setup.shards
     }
-    /// Every serving thread's together.
+    /// Returns the health check counters, which all client threads share.
     pub fn checks(&self) -> &Checks {
         &self.0.setup.counters.checks
     }
-    /// The bound on a message that is received.
+    /// Returns the maximum size of a received message, in bytes.
     pub fn message_bytes_max(&self) -> usize {
         self.0.message_bytes_max
     }
 }
 
-/// One RPC under way. Dropped before it is over, it was cancelled.
+/// Tracks an in-flight RPC for metrics and tracing. An RPC that is dropped before it ends counts as
+/// cancelled.
 struct Call {
     rpc: usize,
     front: Front,
     began: Mono,
     span: Option<Open>,
-    is_over: bool,
-    _begun: Option<Begun>,
+    is_finished: bool,
+    _in_flight: Option<InFlight>,
 }
 
 impl Call {
     fn end(&mut self, code: Code) {
-        if !self.is_over {
-            self.is_over = true;
+        if !self.is_finished {
+            self.is_finished = true;
             let Services { setup: Setup { counters, .. }, node, .. } = &*self.front.0;
             counters.end(self.rpc, code);
             let took = node.now() - self.began;
@@ -590,7 +607,7 @@ impl Call {
                 timing.took(self.rpc, took);
             }
             let rpc = &RPCS[self.rpc];
-            // Locks and campaigns wait for others: that is what they are for.
+            // Lock and Campaign are meant to block, so they are not logged as slow requests.
             if rpc.kind == rpcs::Kind::Unary && rpc.path.starts_with("/etcdserverpb.") {
                 node.telling().request(rpc.path, took);
             }
@@ -615,17 +632,19 @@ fn code_in(headers: &http::HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// The answer to one request. Dropping it, or what it is made of, ends the work on it.
+/// The future response to a request. Dropping the future, or the response's body, cancels the work
+/// on the request.
 pub struct Answering {
     inner: BoxFuture<http::Response<TonicBody>>,
     call: Option<Call>,
     deadline: Option<Deadline>,
-    /// The bound on a received message, for the refusal's text.
+    /// Maximum size of a received message in bytes, quoted in the error message.
     limit: usize,
 }
 
 impl Answering {
-    /// What is no RPC, or none yet.
+    /// Wraps a response that is not tracked as an RPC: plain HTTP, or a request that is still being
+    /// routed.
     fn of(page: impl Future<Output = http::Response<TonicBody>> + Send + 'static) -> Answering {
         Answering { inner: Box::pin(page), call: None, deadline: None, limit: 0 }
     }
@@ -644,30 +663,30 @@ impl Future for Answering {
                 deadline::exceeded().into_http()
             }
         };
-        if let Some(body) = response.extensions_mut().remove::<Long>().and_then(Long::into_body) {
+        if let Some(body) = response.extensions_mut().remove::<LargeBodySlot>().and_then(LargeBodySlot::into_body) {
             *response.body_mut() = TonicBody::new(body);
         }
         let (mut call, deadline) = (self.call.take(), self.deadline.take());
         if let Some(call) = &mut call
             && let Some(code) = code_in(response.headers())
         {
-            // A refusal has its status in the head, and no body.
-            let code = say_it_as_etcd(response.headers_mut(), code, self.limit);
+            // An error response has its status in the headers, and no body.
+            let code = translate_size_error(response.headers_mut(), code, self.limit);
             call.end(code);
         }
         Poll::Ready(response.map(|inner| CountedBody {
             inner,
             call,
             deadline,
-            is_begun: false,
-            held: None,
+            has_started: false,
+            delayed: None,
         }))
     }
 }
 
-/// tonic refuses a message above the bound with a code and text of its own; clients know
-/// grpc-go's.
-fn say_it_as_etcd(headers: &mut http::HeaderMap, code: Code, limit: usize) -> Code {
+/// Replaces tonic's error for an oversized message with grpc-go's code and text, which clients
+/// expect. Returns the resulting code.
+fn translate_size_error(headers: &mut http::HeaderMap, code: Code, limit: usize) -> Code {
     if code != Code::OutOfRange {
         return code;
     }
@@ -682,28 +701,30 @@ fn say_it_as_etcd(headers: &mut http::HeaderMap, code: Code, limit: usize) -> Co
     ));
     headers.remove(Status::GRPC_STATUS);
     headers.remove(Status::GRPC_MESSAGE);
-    // Cannot fail: the text is ASCII.
+    // This cannot fail, because the message is ASCII.
     let _ = ours.add_header(headers);
     Code::ResourceExhausted
 }
 
-/// An answer's body, which ends with the client's patience; what its trailers say is counted.
+/// A response body that enforces the client's deadline and the keyspace's byte rate, and records
+/// the final status in the counters.
 pub struct CountedBody {
     inner: TonicBody,
     call: Option<Call>,
     deadline: Option<Deadline>,
-    /// Something of it is on its way: what ends it now can no longer take its place.
-    is_begun: bool,
-    /// A frame, and what it waits for: the keyspace's rate.
-    held: Option<(Frame<Bytes>, BoxFuture<()>)>,
+    /// Whether a frame has been produced, after which an error can no longer replace the response.
+    has_started: bool,
+    /// A frame that the keyspace's byte rate limit delays, and the timer that releases it.
+    delayed: Option<(Frame<Bytes>, BoxFuture<()>)>,
 }
 
-/// An answer that is little more than its header.
+/// Frames up to this size contain little more than a response header, and are not rate-limited.
 const UNPACED_BYTES: usize = 64;
-/// Frames that are counted until they have left: smaller ones cost less than counting them.
+/// Minimum size of a frame that counts towards `bytes_unsent`. For smaller frames the accounting
+/// would cost more than it saves.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// A part of an answer that has not left yet.
+/// Response bytes that count towards `bytes_unsent` until they are dropped.
 struct Unsent {
     bytes: Bytes,
     counters: Arc<Counters>,
@@ -722,28 +743,28 @@ impl Drop for Unsent {
 }
 
 impl CountedBody {
-    /// The end, in place of all that would have come.
+    /// Discards the remainder of the body and returns trailers with `status`.
     fn end_with(&mut self, status: &Status) -> Frame<Bytes> {
-        (self.inner, self.deadline, self.held) = (TonicBody::empty(), None, None);
+        (self.inner, self.deadline, self.delayed) = (TonicBody::empty(), None, None);
         let mut trailers = http::HeaderMap::new();
-        // Cannot fail: our texts are ASCII.
+        // This cannot fail, because the messages are ASCII.
         let _ = status.add_header(&mut trailers);
         Frame::trailers(trailers)
     }
 
-    /// The next frame, once the keyspace's rate lets it go.
+    /// Polls for the next frame, delaying it as the keyspace's byte rate limit requires.
     fn poll_paced(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
-            if let Some((_, wait)) = &mut self.held {
+            if let Some((_, wait)) = &mut self.delayed {
                 std::task::ready!(wait.as_mut().poll(cx));
-                return Poll::Ready(self.held.take().map(|(frame, _)| Ok(frame)));
+                return Poll::Ready(self.delayed.take().map(|(frame, _)| Ok(frame)));
             }
             let frame = match std::task::ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
                 Some(Ok(frame)) => self.count(frame),
                 end => return Poll::Ready(end),
             };
             let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_paced());
-            // The answer to a write has waited before it was done.
+            // Small responses are exempt: a write was already rate-limited before it ran.
             let paced =
                 paced.filter(|_| frame.data_ref().is_some_and(|data| data.len() > UNPACED_BYTES));
             let wait = paced.zip(frame.data_ref()).and_then(|(call, data)| {
@@ -751,24 +772,24 @@ impl CountedBody {
                 Some(node.sleep_until(node.pace_bytes(data.len() as u64)?))
             });
             match wait {
-                Some(wait) => self.held = Some((frame, wait)),
+                Some(wait) => self.delayed = Some((frame, wait)),
                 None => return Poll::Ready(Some(Ok(frame))),
             }
         }
     }
 
-    /// Counts a large frame until it has left; an answer that begins with one is refused while too
-    /// much waits already.
+    /// Counts a large frame in `bytes_unsent` until it has been sent. If the thread's buffer limit
+    /// is exceeded, a unary response that starts with such a frame is replaced by an error.
     fn count(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
-        let is_first = !std::mem::replace(&mut self.is_begun, true);
+        let is_first = !std::mem::replace(&mut self.has_started, true);
         let len = frame.data_ref().map_or(0, Bytes::len);
         let Some(call) = self.call.as_ref().filter(|_| len >= LARGE_BYTES) else { return frame };
         let counters = call.front.0.setup.counters.clone();
         let before = counters.bytes_unsent.fetch_add(len as u64, Ordering::Relaxed);
         let bytes_max = counters.buffer_bytes_max();
-        let is_whole = is_first && RPCS[call.rpc].kind == rpcs::Kind::Unary;
+        let is_replaceable = is_first && RPCS[call.rpc].kind == rpcs::Kind::Unary;
         let frame = frame.map_data(|bytes| Bytes::from_owner(Unsent { bytes, counters }));
-        if is_whole && before + len as u64 > bytes_max {
+        if is_replaceable && before + len as u64 > bytes_max {
             return self.end_with(&Status::from(ApiError::TooManyRequests));
         }
         frame
@@ -788,10 +809,11 @@ impl Body for CountedBody {
             Poll::Ready(frame) => frame,
             Poll::Pending => {
                 std::task::ready!(poll_deadline(&mut this.deadline, cx));
-                // What a stream has sent are whole messages.
+                // A stream's frames are whole messages, so trailers can follow them. A unary
+                // response may stop in mid-message.
                 let is_unary = |call: &Call| RPCS[call.rpc].kind == rpcs::Kind::Unary;
-                match this.is_begun && this.call.as_ref().is_some_and(is_unary) {
-                    true => Some(Err(deadline::exceeded_within())),
+                match this.has_started && this.call.as_ref().is_some_and(is_unary) {
+                    true => Some(Err(deadline::exceeded_mid_message())),
                     false => Some(Ok(this.end_with(&deadline::exceeded()))),
                 }
             }
@@ -810,7 +832,7 @@ impl Body for CountedBody {
         Poll::Ready(frame)
     }
     fn is_end_stream(&self) -> bool {
-        self.held.is_none() && self.inner.is_end_stream()
+        self.delayed.is_none() && self.inner.is_end_stream()
     }
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()

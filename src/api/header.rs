@@ -1,4 +1,4 @@
-//! What every answer needs from the member: a header, and a state to read or a reply.
+//! Helpers that all services share: the response header, and views of the keyspace for reads.
 
 use super::proto::etcdserverpb::ResponseHeader;
 use crate::mvcc::KeyspaceView;
@@ -7,8 +7,8 @@ use crate::types::ApiError;
 use crate::types::command::AlarmKind;
 use crate::types::reply::Reply;
 
-/// Who answers, and how far it has come. `revision` is what the answer is about (0 on membership
-/// requests).
+/// Builds a response header with this member's IDs and Raft term. `revision` is the revision that
+/// the response reflects, or 0 for membership requests.
 pub fn header(node: &NodeHandle, revision: i64) -> ResponseHeader {
     ResponseHeader {
         cluster_id: node.cluster_id().0,
@@ -18,28 +18,30 @@ pub fn header(node: &NodeHandle, revision: i64) -> ResponseHeader {
     }
 }
 
-/// Apply answers each command with a reply of its own kind.
+/// Panics on a reply of the wrong kind. Applying a command always produces the matching kind of
+/// reply.
 pub fn unexpected(reply: &Reply) -> ! {
     unreachable!("a command was answered with another command's reply: {reply:?}")
 }
 
-/// The same as `fresh_view` whatever the alarms say: for those who ask about them or end them.
+/// Like `fresh_view`, but ignores the CORRUPT alarm, so that clients can still list and disarm
+/// alarms.
 pub async fn any_view(node: &NodeHandle, serializable: bool) -> Result<KeyspaceView, ApiError> {
     if !serializable {
         node.read_barrier().await?;
     }
     let view = node.view();
-    // It may have gone since the barrier, and then the view is empty.
+    // The keyspace may have left this member since the barrier, in which case the view is empty.
     node.check_served()?;
     Ok(view)
 }
 
-/// A state that has everything acknowledged before the call; or, if the client does not mind
-/// staleness, the newest one here. Refused where an alarm says that this very member's is wrong.
+/// Returns a view with every write acknowledged before the call, or the latest local state if
+/// `serializable`. Fails if this member has an active CORRUPT alarm.
 pub async fn fresh_view(node: &NodeHandle, serializable: bool) -> Result<KeyspaceView, ApiError> {
     let view = any_view(node, serializable).await?;
-    let wrong = (node.member_id(), AlarmKind::Corrupt);
-    if view.alarms(Some(AlarmKind::Corrupt)).contains(&wrong) {
+    let own_alarm = (node.member_id(), AlarmKind::Corrupt);
+    if view.alarms(Some(AlarmKind::Corrupt)).contains(&own_alarm) {
         return Err(ApiError::Corrupt);
     }
     Ok(view)

@@ -1,5 +1,5 @@
-//! grpc.health.v1: whether this process answers gRPC at all. It does when it can be asked;
-//! whether it can commit is what /readyz tells.
+//! The `grpc.health.v1` service. It reports `SERVING` whenever the process answers gRPC; `/readyz`
+//! reports whether the member can commit.
 
 use super::proto::healthpb::health_check_response::ServingStatus;
 use super::proto::healthpb::health_server::Health;
@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 pub struct HealthService;
 
-fn answer(status: ServingStatus) -> HealthCheckResponse {
+fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }
 }
 
@@ -20,11 +20,11 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        // As etcd: the server as a whole is all that is registered.
+        // As in etcd, only the empty service name, which means the whole server, is registered.
         if !request.into_inner().service.is_empty() {
             return Err(Status::not_found("unknown service"));
         }
-        Ok(Response::new(answer(ServingStatus::Serving)))
+        Ok(Response::new(response(ServingStatus::Serving)))
     }
 
     async fn watch(
@@ -33,9 +33,10 @@ impl Health for HealthService {
     ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
         let known = request.into_inner().service.is_empty();
         let now =
-            answer(if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown });
-        // The status does not change while anybody can be told of it.
-        let told = tokio_stream::once(Ok::<_, Status>(now)).chain(tokio_stream::pending());
-        Ok(Response::new(Box::pin(told)))
+            response(if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown });
+        // The status never changes while the server runs, so the stream sends one message and stays
+        // open.
+        let stream = tokio_stream::once(Ok::<_, Status>(now)).chain(tokio_stream::pending());
+        Ok(Response::new(Box::pin(stream)))
     }
 }

@@ -1,5 +1,5 @@
-//! What is asked by plain HTTP: /version, /health, /livez, /readyz, /metrics and /debug/vars here,
-//! JSON in `gateway`, what a browser shows in `console`.
+//! Plain HTTP requests. This module serves `/version`, `/health`, `/livez`, `/readyz`, `/metrics`
+//! and `/debug/vars`, and dispatches to the JSON `gateway` and the web `console`.
 
 use super::checks::{self, Query};
 use super::console;
@@ -21,19 +21,21 @@ use tonic::codegen::http::{
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// What the flags say of requests that are no gRPC.
+/// Options for requests that are not gRPC.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
-    /// Whether JSON is served (etcd's `--enable-grpc-gateway`).
+    /// Whether the JSON gateway is enabled (etcd's `--enable-grpc-gateway`).
     pub gateway: bool,
-    /// Whether browsers get a page, which needs the gateway.
+    /// Whether the web console is enabled. It needs the gateway.
     pub console: bool,
-    /// Origins whose pages may ask, in a browser; `*` and none are all.
+    /// Origins allowed by CORS. `*` or an empty list allows all.
     pub origins: Vec<String>,
-    /// Names that requests without TLS may call this machine by; `*` and none are all.
+    /// Host names that requests without TLS may use (`--host-whitelist`). `*` or an empty list
+    /// allows all.
     pub hosts: Vec<String>,
-    /// Bounds JSON requests under way, if anything does. etcd's gateway is one client of its own
-    /// server, so that what is meant for one connection bounds all of them; others wait.
+    /// Optional limit on concurrent JSON requests; excess requests wait. etcd's gateway is a single
+    /// client of its own server, so there the per-connection stream limit applies to all JSON
+    /// requests together.
     pub json_streams: Option<Arc<Semaphore>>,
 }
 
@@ -54,7 +56,8 @@ fn is_any(list: &[String]) -> bool {
 }
 
 impl HttpOptions {
-    /// Whom the answer is for: a browser shows it to no other page.
+    /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is
+    /// not allowed.
     fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if is_any(&self.origins) {
             return Some(HeaderValue::from_static("*"));
@@ -63,9 +66,10 @@ impl HttpOptions {
         self.origins.iter().any(|one| origin == one.as_str()).then(|| origin.clone())
     }
 
-    /// A page may have a name of its own point to this machine, and then ask as if it were at home
-    /// here (CVE-2018-5702). The name is what gives it away.
-    pub(super) fn strange_host<B>(&self, request: &Request<B>) -> Option<String> {
+    /// Returns the request's host name if it is not in the whitelist. This prevents DNS rebinding
+    /// (CVE-2018-5702), in which a web page points its own host name at this machine to pass as
+    /// same-origin.
+    pub(super) fn disallowed_host<B>(&self, request: &Request<B>) -> Option<String> {
         if is_any(&self.hosts) {
             return None;
         }
@@ -95,12 +99,12 @@ pub async fn answer(
     is_secure: bool,
 ) -> Response<Body> {
     if serves == Serves::Strangers
-        && let Some(response) = ports::stranger(front.node(), &request)
+        && let Some(response) = ports::peer_port_response(front.node(), &request)
     {
         return response;
     }
     let options = front.http().clone();
-    if !is_secure && let Some(host) = options.strange_host(&request) {
+    if !is_secure && let Some(host) = options.disallowed_host(&request) {
         let text = format!(
             "the Host header of this request names \"{host}\", which is not in --host-whitelist: use \
              TLS, or add the name\n"
@@ -120,10 +124,10 @@ pub async fn answer(
         match &options.json_streams {
             None => gateway::answer(front, request).await,
             Some(streams) => {
-                // Nobody closes it: an error cannot happen.
-                let place = streams.clone().acquire_owned().await.ok();
+                // The semaphore is never closed, so this cannot fail.
+                let permit = streams.clone().acquire_owned().await.ok();
                 let answer = gateway::answer(front, request).await;
-                answer.map(|body| Body::new(ports::Held { body, place }))
+                answer.map(|body| Body::new(ports::PermitBody { body, permit }))
             }
         }
     } else if options.gateway
@@ -157,10 +161,10 @@ async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
         ("/debug/vars", _) => (200, "application/json; charset=utf-8", vars(node)),
         ("/health", _) => plain(checks::health(node, query, front.checks()).await),
         ("/metrics", _) => {
-            let _turn = front.metrics_turn().await;
+            let _permit = front.metrics_turn().await;
             let mut page = Page::new();
             metrics::keyspaces(&mut page, node);
-            // How the members are is the default keyspace's affair.
+            // Only the default keyspace exposes member-wide metrics.
             if node.is_default() {
                 metrics::node(&mut page, node);
                 metrics::grpc(&mut page, front.shards());
@@ -193,7 +197,8 @@ fn version() -> String {
     )
 }
 
-/// What scripts read of etcd's page of variables; those of Go's runtime have no counterpart.
+/// Renders `/debug/vars` with the etcd variables that scripts read. Go's runtime variables have no
+/// counterpart.
 fn vars(node: &NodeHandle) -> String {
     let status = node.status();
     let role = match status.leader {
@@ -236,12 +241,12 @@ mod tests {
         assert_eq!(origin(options(&["*"], &[])).expect("all"), "*");
         assert_eq!(origin(options(&["http://b", "http://a"], &[])).expect("listed"), "http://a");
         assert_eq!(origin(options(&["http://b"], &[])), None);
-        let strange = |hosts: &[&str], host| options(&[], hosts).strange_host(&request(host));
-        assert_eq!(strange(&[], "evil:2379"), None);
-        assert_eq!(strange(&["*"], "evil:2379"), None);
-        assert_eq!(strange(&["good"], "good:2379"), None);
-        assert_eq!(strange(&["good"], "evil:2379").as_deref(), Some("evil"));
-        assert_eq!(strange(&["good"], "").as_deref(), Some(""));
+        let disallowed = |hosts: &[&str], host| options(&[], hosts).disallowed_host(&request(host));
+        assert_eq!(disallowed(&[], "evil:2379"), None);
+        assert_eq!(disallowed(&["*"], "evil:2379"), None);
+        assert_eq!(disallowed(&["good"], "good:2379"), None);
+        assert_eq!(disallowed(&["good"], "evil:2379").as_deref(), Some("evil"));
+        assert_eq!(disallowed(&["good"], "").as_deref(), Some(""));
     }
 
     #[test]

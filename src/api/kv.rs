@@ -1,10 +1,10 @@
-//! The KV service: keys and values.
+//! The KV service: Range, Put, DeleteRange, Txn and Compact.
 
 use super::caller::caller_of;
 use super::convert;
 use super::errors::{in_keyspace, not_for_learners};
 use super::header::{fresh_view, header, unexpected};
-use super::long::Draft;
+use super::long::ResponsePlan;
 use super::proto::etcdserverpb as pb;
 use super::proto::etcdserverpb::kv_server::Kv;
 use super::range_stream;
@@ -25,7 +25,8 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// A command through the log; the reply's kind is the command's, and the ranges complete it.
+    /// Proposes a command and waits until it is applied. Returns the header, the command's reply,
+    /// and the deferred range reads that complete the reply.
     async fn write(
         &self,
         caller: Option<Caller>,
@@ -38,13 +39,14 @@ impl KvService {
     }
 }
 
-/// A txn without writes is a read. It is stale only when every range in it may be.
+/// Returns whether a read-only transaction may skip the read barrier, which requires every range in
+/// it to be serializable.
 fn may_be_stale(txn: &TxnRequest) -> bool {
     let serializable = |op: &RequestOp| matches!(op, RequestOp::Range(r) if r.serializable);
     txn.success.iter().chain(&txn.failure).all(serializable)
 }
 
-/// A read under way: one that took long is told, however it ended.
+/// Times a range request, and logs it on drop if it was slow, whatever its outcome.
 struct Timed<'a> {
     node: &'a NodeHandle,
     began: Mono,
@@ -75,18 +77,18 @@ impl Kv for KvService {
         view.auth().check_read(caller.as_ref(), &request)?;
         let header = Some(header(&self.node, view.revision()));
         let mut read = view.read(request)?;
-        let reply = reading::at_once(&mut read, &mut { TURN_STEPS });
+        let reply = reading::try_read_inline(&mut read, &mut { TURN_STEPS });
         if let Some(reply) = reply.map_err(|error| self.node.read_failed(error.into()))? {
             return Ok(Response::new(convert::range_reply_to_proto(header, reply)));
         }
         match reading::ranges(&self.node, vec![read]).await? {
-            Ranges::Whole(replies) => {
+            Ranges::Buffered(replies) => {
                 let reply = replies.into_iter().next().expect("an answer for each range");
                 Ok(Response::new(convert::range_reply_to_proto(header, reply)))
             }
-            Ranges::Long(measured, place) => {
+            Ranges::Streamed(measured, place) => {
                 let range = measured.into_iter().next().expect("an answer for each range");
-                Draft::range(header, range).respond(&self.node, place)
+                ResponsePlan::range(header, range).respond(&self.node, place)
             }
         }
     }
@@ -123,13 +125,13 @@ impl Kv for KvService {
         let (header, reply, late) = self.write(caller, Command::DeleteRange(delete)).await?;
         let Reply::DeleteRange(mut reply) = reply else { unexpected(&reply) };
         match reading::ranges(&self.node, late).await? {
-            Ranges::Whole(ranges) => {
+            Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 Ok(Response::new(convert::delete_reply_to_proto(Some(header), reply)))
             }
-            Ranges::Long(ranges, place) => {
+            Ranges::Streamed(ranges, place) => {
                 let range = ranges.into_iter().next().expect("a long answer has a range");
-                Draft::delete(Some(header), reply.deleted, range).respond(&self.node, place)
+                ResponsePlan::delete(Some(header), reply.deleted, range).respond(&self.node, place)
             }
         }
     }
@@ -155,13 +157,13 @@ impl Kv for KvService {
             (header, reply, late)
         };
         match reading::ranges(&self.node, late).await? {
-            Ranges::Whole(ranges) => {
+            Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 Ok(Response::new(convert::txn_reply_to_proto(header, reply)))
             }
-            Ranges::Long(ranges, place) => {
-                let draft = Draft::txn(header, reply, &mut ranges.into_iter());
-                draft.respond(&self.node, place)
+            Ranges::Streamed(ranges, place) => {
+                let plan = ResponsePlan::txn(header, reply, &mut ranges.into_iter());
+                plan.respond(&self.node, place)
             }
         }
     }

@@ -36,7 +36,8 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let request = request.into_inner();
-        // The member raises a short TTL, refuses one too long, and chooses an id where it is 0.
+        // The node raises a TTL that is too short, rejects one that is too long, and chooses an ID
+        // if the ID is 0.
         let command = Command::LeaseGrant { id: LeaseId(request.id), ttl_seconds: request.ttl };
         let done =
             self.node.propose(command).await.map_err(|error| in_keyspace(&self.node, error))?;
@@ -72,7 +73,7 @@ impl Lease for LeaseService {
             counters: self.counters.clone(),
             leader_lost: leader_lost(&self.node, request.metadata().as_ref()),
             requests: request.into_inner(),
-            is_over: false,
+            is_finished: false,
         };
         Ok(Response::new(Box::pin(unfold(state, KeepAlive::next))))
     }
@@ -86,7 +87,7 @@ impl Lease for LeaseService {
         let lease = LeaseId(request.id);
         let mut keys = Vec::new();
         if request.keys {
-            // The keys that are told are those that the caller was checked for.
+            // Return exactly the keys that the permission check covered.
             let view = fresh_view(&self.node, false).await?;
             keys = keys_of(&self.node, &view, lease).await?;
             permits(&view, caller.as_ref(), Need::Read, &keys)?;
@@ -108,7 +109,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        // As etcd: what this member has applied.
+        // As in etcd, this reads the member's applied state without a read barrier.
         let view = self.node.view();
         let leases = if view.lease_count() <= TURN_STEPS as u64 {
             view.leases()
@@ -134,7 +135,7 @@ impl Lease for LeaseService {
     }
 }
 
-/// One keep-alive stream: each request is answered once, in order.
+/// The state of one keep-alive stream. Each request gets one response, in order.
 struct KeepAlive {
     node: NodeHandle,
     options: Arc<AuthOptions>,
@@ -142,14 +143,14 @@ struct KeepAlive {
     counters: Arc<Counters>,
     requests: Streaming<pb::LeaseKeepAliveRequest>,
     leader_lost: LeaderLost,
-    is_over: bool,
+    is_finished: bool,
 }
 
 type Item = Result<pb::LeaseKeepAliveResponse, Status>;
 
 impl KeepAlive {
     async fn next(mut self) -> Option<(Item, KeepAlive)> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
         let message = biased_select! {
@@ -166,21 +167,21 @@ impl KeepAlive {
         };
         match &item {
             Ok(_) => self.counters.sent(KEEP_ALIVE, 1),
-            Err(_) => self.is_over = true,
+            Err(_) => self.is_finished = true,
         }
         Some((item, self))
     }
 
     async fn renew(&mut self, lease: LeaseId) -> Item {
         let node = &self.node;
-        // etcd fills the header in before it renews.
+        // etcd fills in the header before it renews the lease.
         let header = Some(header(node, node.view().revision()));
         if node.auth_enabled() {
             let caller = self.credentials.caller(node, &self.options).await?;
-            // As far as the leader who renews it: a key may have been attached that is not its
-            // keeper's to keep.
+            // Use a linearizable view, because a key that the caller may not write could just have
+            // been attached to the lease.
             let view = fresh_view(node, false).await?;
-            // No need to look them up for most.
+            // Administrators may renew any lease, so their keys need not be looked up.
             let is_admin = view.auth().check_admin(caller.as_ref()).is_ok();
             let keys = if is_admin { Vec::new() } else { keys_of(node, &view, lease).await? };
             permits(&view, caller.as_ref(), Need::Write, &keys)?;
@@ -190,7 +191,8 @@ impl KeepAlive {
     }
 }
 
-/// Whether somebody may see or keep a lease: every key that is attached to it decides.
+/// Checks that the caller may inspect or renew a lease, which requires the permission `need` on
+/// every attached key.
 fn permits(
     view: &KeyspaceView,
     caller: Option<&Caller>,
@@ -202,7 +204,7 @@ fn permits(
     permitted.expect("the keys are here")
 }
 
-/// The keys of a lease: a few at once, more in the lane of long reads.
+/// Returns the keys attached to a lease. A lease with many keys is read on the long-read worker.
 async fn keys_of(
     node: &NodeHandle,
     view: &KeyspaceView,

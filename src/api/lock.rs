@@ -1,9 +1,9 @@
-//! The Lock service: who holds a name, for as long as a lease lives.
+//! The Lock service: named locks that are held for as long as a lease is alive.
 
 use super::caller::caller_of;
 use super::proto::v3lockpb as pb;
 use super::proto::v3lockpb::lock_server::Lock;
-use super::recipe::{Entered, Recipe, Undo, below, created_at, first_created, get, key_of, put};
+use super::recipe::{LeaseTxn, Recipe, Undo, prefix_range, created_at, first_created, get, key_of, put};
 use crate::node::NodeHandle;
 use crate::types::KeyRange;
 use crate::types::command::{RangeRequest, RequestOp, TxnRequest};
@@ -24,40 +24,40 @@ impl Lock for LockService {
     ) -> Result<Response<pb::LockResponse>, Status> {
         let recipe = Recipe { node: self.node.clone(), caller: caller_of(&request) };
         let request = request.into_inner();
-        let prefix = below(&request.name);
-        let look = RequestOp::Range(first_created(&prefix));
-        // Who holds the lock with this lease already keeps the key it has.
+        let prefix = prefix_range(&request.name);
+        let read_owner = RequestOp::Range(first_created(&prefix));
+        // If the lease already has a key for this lock, that key is reused.
         let txn = |lease| {
             let key = key_of(&prefix, lease);
             TxnRequest {
                 compare: vec![created_at(key.clone(), 0)],
-                success: vec![put(key.clone(), Bytes::new(), lease), look.clone()],
-                failure: vec![get(key), look.clone()],
+                success: vec![put(key.clone(), Bytes::new(), lease), read_owner.clone()],
+                failure: vec![get(key), read_owner.clone()],
             }
         };
-        let Entered { lease, reply, revision, made } = recipe.enter(request.lease, txn).await?;
-        made.into_iter().for_each(Undo::keep);
+        let LeaseTxn { lease, reply, revision, new_lease } = recipe.txn_with_lease(request.lease, txn).await?;
+        new_lease.into_iter().for_each(Undo::keep);
         let key = key_of(&prefix, lease);
         let created = |op: &ReplyOp| match op {
             ReplyOp::Range { reply, .. } => reply.kvs.first().map(|kv| kv.create_revision),
             _ => None,
         };
-        let mine = match reply.succeeded {
+        let own_revision = match reply.succeeded {
             true => revision,
             false => created(&reply.replies[0]).unwrap_or(revision),
         };
         let owner = created(&reply.replies[1]);
-        if owner.is_none_or(|owner| owner == mine) {
+        if owner.is_none_or(|owner| owner == own_revision) {
             let header = recipe.header(revision);
             return Ok(Response::new(pb::LockResponse { header, key }));
         }
         let waiting = Undo::put(&recipe, key.clone());
-        recipe.wait_for_older(&prefix, mine - 1).await?;
+        recipe.wait_for_older(&prefix, own_revision - 1).await?;
         let range = KeyRange::single(key.clone());
         let own = RangeRequest { range, ..RangeRequest::default() };
         let (own, revision) = recipe.range(own).await?;
         if own.kvs.is_empty() {
-            // The lease has run out meanwhile.
+            // The lease expired while the caller was waiting.
             return Err(Status::unknown("mutex: session is expired"));
         }
         waiting.keep();

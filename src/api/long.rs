@@ -1,16 +1,17 @@
-//! Answers too long to be held: their bytes are made from the pinned state as the client takes them.
+//! Responses that are too large to buffer. Their bytes are encoded from a pinned view as the client
+//! reads them.
 //!
 //! ```text
-//! Draft   5 bytes of gRPC │ header │ a range ......... │ more, count │ the next operation ...
+//! 5-byte gRPC prefix │ header │ a range ......... │ more, count │ the next operation ...
 //! ```
 //!
-//! tonic encodes a message whole. So a service answers with an empty one and leaves the draft in the
-//! response's extensions, and the front puts the draft's body in the message's place. A client that
-//! reads nothing costs a pin and what its stream's window holds, and that for a while only: see
-//! `node::lanes`.
+//! tonic encodes each message as a whole. A service therefore returns an empty message and stores
+//! the real body in the response's extensions, and `front` substitutes that body. A client that
+//! stops reading costs one pinned view plus its stream's window, and only until a timeout in
+//! `node::lanes` expires.
 
 use super::convert::reply_op_to_proto;
-use super::pieces::{Made, suspendable_pieces};
+use super::pieces::{NextChunk, suspendable_chunk_stream};
 use super::proto::etcdserverpb as pb;
 use super::reading::{Measured, Paused};
 use super::wire::{DELETED_TAG, ENTRIES_TAG, put_entry};
@@ -30,12 +31,13 @@ use tonic::codegen::BoxStream;
 use tonic::codegen::http::HeaderMap;
 use tonic::{Response, Status};
 
-/// What is made at a time: enough to be cheap, little enough for many clients that do not read.
-const PIECE_BYTES: usize = 128 << 10;
+/// Bytes encoded per chunk: enough to amortise the overhead, and few enough to afford many stalled
+/// clients.
+const CHUNK_BYTES: usize = 128 << 10;
 
-/// A message whose ranges are still to be read.
+/// A response message of known length whose ranges have not been read yet.
 #[derive(Debug, Default)]
-pub struct Draft {
+pub struct ResponsePlan {
     parts: VecDeque<Part>,
     len: usize,
 }
@@ -43,25 +45,25 @@ pub struct Draft {
 #[derive(Debug)]
 enum Part {
     Bytes(Bytes),
-    /// With the tag that each has.
+    /// A range whose entries are encoded with the given field number.
     Entries(u32, Paused),
 }
 
-impl Draft {
-    pub fn range(header: Option<pb::ResponseHeader>, range: Measured) -> Draft {
-        let mut draft = Draft::default();
-        draft.put(&pb::RangeResponse { header, ..Default::default() });
-        draft.entries(ENTRIES_TAG, range.read, range.bytes);
+impl ResponsePlan {
+    pub fn range(header: Option<pb::ResponseHeader>, range: Measured) -> ResponsePlan {
+        let mut plan = ResponsePlan::default();
+        plan.put(&pb::RangeResponse { header, ..Default::default() });
+        plan.entries(ENTRIES_TAG, range.read, range.bytes);
         let (more, count) = (range.totals.more, range.totals.count);
-        draft.put(&pb::RangeResponse { more, count, ..Default::default() });
-        draft
+        plan.put(&pb::RangeResponse { more, count, ..Default::default() });
+        plan
     }
 
-    pub fn delete(header: Option<pb::ResponseHeader>, deleted: i64, range: Measured) -> Draft {
-        let mut draft = Draft::default();
-        draft.put(&pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() });
-        draft.entries(DELETED_TAG, range.read, range.bytes);
-        draft
+    pub fn delete(header: Option<pb::ResponseHeader>, deleted: i64, range: Measured) -> ResponsePlan {
+        let mut plan = ResponsePlan::default();
+        plan.put(&pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() });
+        plan.entries(DELETED_TAG, range.read, range.bytes);
+        plan
     }
 
     fn entries(&mut self, tag: u32, read: RangeRead, bytes: usize) {
@@ -69,37 +71,37 @@ impl Draft {
         self.len += bytes;
     }
 
-    /// `ranges` are those of the reply that are late, in their order.
+    /// Builds a transaction response. `ranges` yields the reply's deferred ranges, in order.
     pub fn txn(
         header: pb::ResponseHeader,
         reply: TxnReply,
         ranges: &mut impl Iterator<Item = Measured>,
-    ) -> Draft {
-        let mut draft = Draft::default();
+    ) -> ResponsePlan {
+        let mut plan = ResponsePlan::default();
         let (header, succeeded) = (Some(header), reply.succeeded);
-        draft.put(&pb::TxnResponse { header, succeeded, responses: Vec::new() });
+        plan.put(&pb::TxnResponse { header, succeeded, responses: Vec::new() });
         for op in reply.replies {
-            let mut response = Draft::default();
+            let mut response = ResponsePlan::default();
             match op {
                 ReplyOp::Late { revision } => {
                     let range = ranges.next().expect("an answer for each late range");
                     let header = pb::ResponseHeader { revision, ..Default::default() };
-                    response.field(1, Draft::range(Some(header), range));
+                    response.field(1, ResponsePlan::range(Some(header), range));
                 }
                 ReplyOp::LateDelete { revision, deleted } => {
                     let range = ranges.next().expect("an answer for each late range");
                     let header = pb::ResponseHeader { revision, ..Default::default() };
-                    response.field(3, Draft::delete(Some(header), deleted, range));
+                    response.field(3, ResponsePlan::delete(Some(header), deleted, range));
                 }
-                // A nested txn's header is there and empty.
+                // A nested transaction's header is present but empty.
                 ReplyOp::Txn(nested) => {
-                    response.field(4, Draft::txn(Default::default(), nested, ranges));
+                    response.field(4, ResponsePlan::txn(Default::default(), nested, ranges));
                 }
                 op => response.put(&reply_op_to_proto(op)),
             }
-            draft.field(3, response);
+            plan.field(3, response);
         }
-        draft
+        plan
     }
 
     fn put(&mut self, fields: &impl Message) {
@@ -109,17 +111,18 @@ impl Draft {
         self.len += bytes.len();
         self.parts.push_back(Part::Bytes(bytes));
     }
-    /// A message as a field of this one.
-    fn field(&mut self, tag: u32, mut message: Draft) {
-        let mut head = BytesMut::new();
-        encode_key(tag, WireType::LengthDelimited, &mut head);
-        encode_varint(message.len as u64, &mut head);
-        self.put_bytes(head.freeze());
+    /// Appends `message` as the nested field `tag`.
+    fn field(&mut self, tag: u32, mut message: ResponsePlan) {
+        let mut prefix = BytesMut::new();
+        encode_key(tag, WireType::LengthDelimited, &mut prefix);
+        encode_varint(message.len as u64, &mut prefix);
+        self.put_bytes(prefix.freeze());
         self.len += message.len;
         self.parts.append(&mut message.parts);
     }
 
-    /// The draft in place of a message.
+    /// Returns a response with an empty placeholder message, whose extensions carry the streamed
+    /// body.
     pub fn respond<T: Default>(
         mut self,
         node: &NodeHandle,
@@ -131,89 +134,89 @@ impl Draft {
                 self.len
             )));
         };
-        let mut head = BytesMut::with_capacity(5);
-        head.put_u8(0);
-        head.put_u32(len);
-        self.parts.push_front(Part::Bytes(head.freeze()));
-        let rest = Rest { parts: self.parts, place: Some(place) };
-        let pieces = suspendable_pieces(node, rest, Patience::ANSWER, Rest::suspend, piece);
-        let body = LongBody { pieces, is_over: false };
+        let mut prefix = BytesMut::with_capacity(5);
+        prefix.put_u8(0);
+        prefix.put_u32(len);
+        self.parts.push_front(Part::Bytes(prefix.freeze()));
+        let remaining = Remaining { parts: self.parts, place: Some(place) };
+        let chunks = suspendable_chunk_stream(node, remaining, Patience::ANSWER, Remaining::suspend, next_chunk);
+        let body = LargeBody { chunks, is_finished: false };
         let mut response = Response::new(T::default());
-        response.extensions_mut().insert(Long(Arc::new(Mutex::new(Some(body)))));
+        response.extensions_mut().insert(LargeBodySlot(Arc::new(Mutex::new(Some(body)))));
         Ok(response)
     }
 }
 
-/// A long answer's body on its way to the front, among a response's extensions.
+/// Carries a large response's body to `front` in the response's extensions.
 #[derive(Clone)]
-pub struct Long(Arc<Mutex<Option<LongBody>>>);
+pub struct LargeBodySlot(Arc<Mutex<Option<LargeBody>>>);
 
-impl Long {
-    pub fn into_body(self) -> Option<LongBody> {
+impl LargeBodySlot {
+    pub fn into_body(self) -> Option<LargeBody> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
-/// What is still to be sent.
-struct Rest {
+/// The parts of a response that have not been sent yet.
+struct Remaining {
     parts: VecDeque<Part>,
-    /// `None` after a suspension.
+    /// The response's slot among the long reads. It is `None` while the response is suspended.
     place: Option<Place>,
 }
 
-impl Rest {
-    fn suspend(self) -> Option<Rest> {
+impl Remaining {
+    fn suspend(self) -> Option<Remaining> {
         let parts = self.parts.into_iter().map(|part| match part {
             Part::Entries(tag, read) => Some(Part::Entries(tag, read.suspend()?)),
             bytes => Some(bytes),
         });
-        Some(Rest { parts: parts.collect::<Option<_>>()?, place: None })
+        Some(Remaining { parts: parts.collect::<Option<_>>()?, place: None })
     }
 }
 
-pub struct LongBody {
-    pieces: BoxStream<Bytes>,
-    is_over: bool,
+pub struct LargeBody {
+    chunks: BoxStream<Bytes>,
+    is_finished: bool,
 }
 
-async fn piece(node: NodeHandle, mut rest: Rest) -> Made<Bytes, Rest> {
+async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Bytes, Remaining> {
     loop {
-        let (tag, read) = match rest.parts.pop_front() {
+        let (tag, read) = match remaining.parts.pop_front() {
             None => return Ok(None),
-            Some(Part::Bytes(bytes)) => return Ok(Some((bytes, rest))),
+            Some(Part::Bytes(bytes)) => return Ok(Some((bytes, remaining))),
             Some(Part::Entries(tag, read)) => (tag, read),
         };
-        if rest.place.is_none() {
-            rest.place = Some(node.place().await?);
+        if remaining.place.is_none() {
+            remaining.place = Some(node.place().await?);
         }
         let read = read.resume(&node)?;
-        let (mut read, mut out) = (Some(read), BytesMut::with_capacity(PIECE_BYTES + 4096));
-        let made = node.in_turns(move || {
+        let (mut read, mut out) = (Some(read), BytesMut::with_capacity(CHUNK_BYTES + 4096));
+        let encoded = node.in_turns(move || {
             let totals = read.as_mut()?.turn(&mut { TURN_STEPS }, &mut |found| {
                 put_entry(tag, &found.key_value()?, &mut out);
-                Ok(if out.len() < PIECE_BYTES { 1 } else { usize::MAX })
+                Ok(if out.len() < CHUNK_BYTES { 1 } else { usize::MAX })
             });
             match totals {
                 Err(error) => Some(Err(error)),
-                Ok(None) if out.len() < PIECE_BYTES => None,
+                Ok(None) if out.len() < CHUNK_BYTES => None,
                 Ok(totals) => {
                     let read = read.take().filter(|_| totals.is_none());
                     Some(Ok((std::mem::take(&mut out).freeze(), read)))
                 }
             }
         });
-        let (bytes, read) = made.await?.map_err(|error| node.read_failed(error.into()))?;
+        let (bytes, read) = encoded.await?.map_err(|error| node.read_failed(error.into()))?;
         if let Some(read) = read {
-            rest.parts.push_front(Part::Entries(tag, Paused::Pinned(read)));
+            remaining.parts.push_front(Part::Entries(tag, Paused::Pinned(read)));
         }
-        // A range may have ended right where the piece before it did.
+        // The chunk is empty if the range ended exactly at the end of the previous chunk.
         if !bytes.is_empty() {
-            return Ok(Some((bytes, rest)));
+            return Ok(Some((bytes, remaining)));
         }
     }
 }
 
-impl Body for LongBody {
+impl Body for LargeBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -221,13 +224,13 @@ impl Body for LongBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(None);
         }
-        let piece = ready!(self.pieces.as_mut().poll_next(cx));
-        self.is_over = !matches!(piece, Some(Ok(_)));
-        Poll::Ready(Some(match piece {
-            Some(piece) => piece.map(Frame::data),
+        let chunk = ready!(self.chunks.as_mut().poll_next(cx));
+        self.is_finished = !matches!(chunk, Some(Ok(_)));
+        Poll::Ready(Some(match chunk {
+            Some(chunk) => chunk.map(Frame::data),
             None => {
                 let mut trailers = HeaderMap::new();
                 trailers.insert(Status::GRPC_STATUS, tonic::codegen::http::HeaderValue::from(0));

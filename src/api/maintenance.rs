@@ -1,4 +1,5 @@
-//! The Maintenance service: one member's state and its upkeep.
+//! The Maintenance service: a member's status, alarms, hashes, snapshots, defragmentation and
+//! leader transfer.
 
 use super::caller::caller_of;
 use super::convert;
@@ -22,7 +23,7 @@ pub struct MaintenanceService {
 }
 
 impl MaintenanceService {
-    /// The newest revision here, and the hash over the history up to `revision`.
+    /// Returns this member's current revision, and the hash of the history up to `revision`.
     async fn hash_at(&self, revision: i64) -> Result<(i64, HashKv), Status> {
         let view = self.node.view();
         let mut read = view.read_hash(revision)?;
@@ -33,7 +34,8 @@ impl MaintenanceService {
     }
 }
 
-/// etcd's text form of an alarm, trailing space included: tools look for it in Status.
+/// Formats an alarm as etcd does, including the trailing space. Tools search the Status response
+/// for this text.
 fn alarm_text((member, kind): &(NodeId, AlarmKind)) -> String {
     format!("memberID:{} alarm:{} ", member.0, kind.name())
 }
@@ -49,15 +51,15 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
         let caller = caller_of(&request);
-        let asked = request.into_inner();
-        let is_get = asked.action == pb::alarm_request::AlarmAction::Get as i32;
+        let message = request.into_inner();
+        let is_get = message.action == pb::alarm_request::AlarmAction::Get as i32;
         let view = any_view(&self.node, is_get).await?;
-        // Who may not ask hears that first, whatever the question.
+        // A permission error takes precedence over an invalid request.
         let auth = view.auth();
         let caller = caller.as_ref();
         let permitted = if is_get { auth.check_known(caller) } else { auth.check_admin(caller) };
         permitted?;
-        let Some(alarm) = convert::alarm_from_proto(&asked) else {
+        let Some(alarm) = convert::alarm_from_proto(&message) else {
             return Err(Status::invalid_argument("quorate: unknown alarm or alarm action"));
         };
         let done = self.node.propose(Command::Alarm(alarm)).await?;
@@ -102,7 +104,8 @@ impl Maintenance for MaintenanceService {
         &self,
         _: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        // What another keyspace gives up is free for all at once: its size is what it holds.
+        // A named keyspace needs no defragmentation: pages that it frees are immediately available
+        // to all keyspaces, and its size counts only its data.
         if !self.node.is_default() || self.node.defragment().await? {
             return Ok(Response::new(pb::DefragmentResponse { header: None }));
         }
@@ -115,7 +118,8 @@ impl Maintenance for MaintenanceService {
         &self,
         _: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
-        // etcd hashes its file, which members may lay out differently. Ours covers the keys.
+        // etcd hashes its database file, whose layout may differ between members. This hash covers
+        // the keys instead.
         let (revision, hash) = self.hash_at(0).await?;
         Ok(Response::new(pb::HashResponse {
             header: Some(header(&self.node, revision)),
@@ -141,7 +145,7 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
         if self.node.is_default() {
-            // The front supplies its thread's relay.
+            // `front` puts the thread's relay in the request's extensions.
             let relay = request.extensions().get().cloned().unwrap_or_default();
             let user = caller_of(&request).map(|caller| caller.user);
             return snapshot::of_cluster(&self.node, relay, user).await;
@@ -162,7 +166,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        downgrade::answer(&self.node, &request.into_inner()).await.map(Response::new)
+        downgrade::handle(&self.node, &request.into_inner()).await.map(Response::new)
     }
 }
 

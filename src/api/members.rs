@@ -1,7 +1,8 @@
-//! The Cluster service: who the members are, and who comes and goes.
+//! The Cluster service: lists, adds, removes, updates and promotes members.
 //!
-//! The leader checks every change (`node::membership`) and the log carries it; here URLs are read
-//! and answers are written. Membership has no revision: headers say 0.
+//! The leader validates every change (`node::membership`) and commits it through the Raft log. This
+//! module parses URLs and builds the responses. Membership has no revision, so the headers report
+//! revision 0.
 
 use super::convert::member_to_proto;
 use super::errors;
@@ -23,29 +24,31 @@ pub struct ClusterService {
 }
 
 impl ClusterService {
-    /// The members as the keyspace's clients should see them: who goes on to one of their addresses is still
-    /// in the keyspace, and how members reach each other is none of its business.
+    /// Returns the member list for this keyspace's clients. In a named keyspace, peer URLs are
+    /// hidden, and client URLs are rewritten so that a client that switches members stays in the
+    /// keyspace.
     fn members(&self) -> Vec<pb::Member> {
         let root = self.node.root();
         let listed = root.catalogue.groups.get(&self.node.group());
-        let told = |member: &Member| {
-            let mut told = member_to_proto(member);
+        let to_proto = |member: &Member| {
+            let mut proto = member_to_proto(member);
             if let Some(listed) = listed {
-                told.peer_ur_ls.clear();
+                proto.peer_ur_ls.clear();
                 let within = |url: &String| self.naming.within(&listed.keyspace.name, url);
-                told.client_ur_ls = member.client_urls.iter().filter_map(within).collect();
+                proto.client_ur_ls = member.client_urls.iter().filter_map(within).collect();
             }
-            told
+            proto
         };
-        root.members.values().map(told).collect()
+        root.members.values().map(to_proto).collect()
     }
 
-    /// The member that was added, and the membership after the change.
+    /// Applies a membership change. Returns the added member, if any, and the resulting member
+    /// list.
     async fn change(
         &self,
         change: MembershipChange,
     ) -> Result<(Option<Member>, Vec<pb::Member>), Status> {
-        let asked = format!("{change:?}");
+        let requested = format!("{change:?}");
         let changed = match (self.node.change_membership(change.clone()).await, change) {
             (Err(ApiError::Unhealthy), MembershipChange::Remove { id }) => {
                 Err(self.explain_refused_removal(id).await)
@@ -55,7 +58,7 @@ impl ClusterService {
         let (member, members) = changed.inspect_err(|error| {
             tracing::warn!(
                 "local-member-id" = %self.node.member_id(),
-                "requested-change" = asked,
+                "requested-change" = requested,
                 error = error.message(),
                 "rejecting member change request"
             );
@@ -63,10 +66,12 @@ impl ClusterService {
         Ok((member, members.iter().map(member_to_proto).collect()))
     }
 
-    /// The leader's refusal carries no detail, so this member finds the keyspaces behind it in its own catalogue.
+    /// Builds the error for a refused removal. The leader's error has no details, so this member
+    /// looks up the blocking keyspaces in its own catalogue.
     async fn explain_refused_removal(&self, id: NodeId) -> Status {
         let (code, text) = errors::row(&ApiError::Unhealthy);
-        // Without the barrier the catalogue may lack a keyspace, which only makes the text less specific.
+        // If the barrier fails, the catalogue may lack a keyspace, which only makes the message
+        // less specific.
         let _ = self.node.read_barrier().await;
         match Observer::of(&self.node).removal_blockers(id) {
             Some(blockers) => Status::new(code, format!("{text}: {blockers}")),
@@ -122,7 +127,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let id = NodeId(id);
-        // etcd takes any text here (its own client checks), so an unknown member comes first.
+        // etcd's server accepts any URL text here and leaves validation to its client, so an
+        // unknown member is reported before an invalid URL.
         let known = self.node.members().iter().any(|member| member.id == id);
         let peer_urls = peer_urls(&peer_ur_ls)
             .map_err(|bad| if known { bad } else { ApiError::MemberNotFound })?;
@@ -143,8 +149,8 @@ impl Cluster for ClusterService {
     }
 }
 
-/// At least one URL, each a scheme and `host:port`. They stay in the order given: etcd sorts those
-/// of a new member and no others.
+/// Validates a non-empty list of peer URLs, each with a scheme and `host:port`. The order is
+/// preserved, because etcd sorts only the URLs of a new member.
 fn peer_urls(given: &[String]) -> Result<Vec<String>, ApiError> {
     let urls = given.iter().map(|text| Url::parse(text).map(|url| url.to_string()));
     let urls = urls.collect::<Result<Vec<_>, _>>().ok();

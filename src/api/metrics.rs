@@ -1,8 +1,8 @@
-//! What `/metrics` says.
+//! Renders the `/metrics` page.
 //!
-//! Names, types and label sets are etcd's, its odd ones included (several `*_total` are gauges):
-//! dashboards and alerts are written against them. What this server does not measure is left out
-//! rather than shown as zero, save where an alert would fire on the absence.
+//! Names, types and labels match etcd's, including its oddities (several `*_total` metrics are
+//! gauges), because dashboards and alerts depend on them. A metric that this server does not
+//! measure is omitted instead of being reported as zero, unless its absence would fire an alert.
 
 use super::checks::Found;
 use super::rpcs::{self, CODE_NAMES, Counters, RPCS, Rpc, RpcCounts};
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The member itself.
+/// Writes the metrics of this member and its default keyspace.
 pub fn node(page: &mut Page, node: &NodeHandle) {
     let now = node.status();
     let view = node.view();
@@ -88,10 +88,12 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
     node.metrics(page);
 }
 
-/// Keyspaces that /metrics has lines for. Beyond it those that take most are named: nobody can read more.
-const KEYSPACES_TOLD_MAX: usize = 500;
+/// Maximum number of keyspaces that get their own series, to keep the page manageable. If there are
+/// more, the largest are reported.
+const REPORTED_KEYSPACES_MAX: usize = 500;
 
-/// The keyspaces besides the default one; in such a one, itself.
+/// Writes the per-keyspace metrics. The default keyspace reports all named keyspaces, and a named
+/// keyspace reports only itself.
 pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     let root = node.root();
     if node.is_default() {
@@ -106,53 +108,53 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         for member in root.members.values() {
             page.value(name, &[("Remote", &member.id.to_string())], u64::from(member.is_learner));
         }
-        let (unfolded, folds) = node.folding();
+        let (in_memory, evictions) = node.folding();
         page.renamed(
             "quorate_keyspaces_unfolded",
             "quorate_keyspaces_in_memory",
             Type::Gauge,
             "Number of keyspaces in this member's memory, including the default keyspace.",
-            unfolded as u64,
+            in_memory as u64,
         );
         page.renamed(
             "quorate_keyspace_folds_total",
             "quorate_keyspace_evictions_total",
             Type::Counter,
             "Number of times that this member evicted an idle keyspace from memory.",
-            folds,
+            evictions,
         );
     }
     super::keyspaces::health::metrics(page, node);
-    let told = match node.is_default() {
+    let visible = match node.is_default() {
         true => root.catalogue.groups.range(..),
         false => root.catalogue.groups.range(node.group()..=node.group()),
     };
-    let mut rows: Vec<_> = told
+    let mut rows: Vec<_> = visible
         .filter_map(|(group, listed)| Some((&listed.keyspace, node.figures(*group)?)))
         .collect();
-    rows.sort_by_key(|(_, here)| Reverse(here.bytes));
-    rows.truncate(KEYSPACES_TOLD_MAX);
-    type Tells = fn(&KeyspaceInfo, &Figures) -> u64;
-    let families: [(&str, &str, Tells); 9] = [
-        ("bytes", "Bytes that the keyspace uses in this member's store.", |_, here| here.bytes),
+    rows.sort_by_key(|(_, stats)| Reverse(stats.bytes));
+    rows.truncate(REPORTED_KEYSPACES_MAX);
+    type Getter = fn(&KeyspaceInfo, &Figures) -> u64;
+    let families: [(&str, &str, Getter); 9] = [
+        ("bytes", "Bytes that the keyspace uses in this member's store.", |_, stats| stats.bytes),
         ("quota_bytes", "Storage quota of the keyspace in bytes; 0 if it has none.", |info, _| {
             info.quota_bytes
         }),
-        ("keys", "Number of keys in the keyspace.", |_, here| here.keys),
-        ("revision", "Current revision of the keyspace on this member.", |_, here| {
-            here.revision.unsigned_abs()
+        ("keys", "Number of keys in the keyspace.", |_, stats| stats.keys),
+        ("revision", "Current revision of the keyspace on this member.", |_, stats| {
+            stats.revision.unsigned_abs()
         }),
-        ("watchers", "Number of the keyspace's watchers on this member.", |_, here| here.watchers),
-        ("alarms", "Number of active alarms in the keyspace.", |_, here| here.alarms),
+        ("watchers", "Number of the keyspace's watchers on this member.", |_, stats| stats.watchers),
+        ("alarms", "Number of active alarms in the keyspace.", |_, stats| stats.alarms),
         (
             "refused_total",
             "Number of requests that this member refused because of the keyspace's limits.",
-            |_, here| here.refused,
+            |_, stats| stats.refused,
         ),
         (
             "has_leader",
             "1 if this member knows a leader of the keyspace, otherwise 0.",
-            |_, here| u64::from(!here.leader.is_none()),
+            |_, stats| u64::from(!stats.leader.is_none()),
         ),
         (
             "is_suspended",
@@ -160,15 +162,15 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
             |info, _| u64::from(info.phase != Phase::Serving),
         ),
     ];
-    for (name, help, tells) in families {
+    for (name, help, value_of) in families {
         let name = format!("quorate_keyspace_{name}");
         page.family(
             &name,
             if name.ends_with("_total") { Type::Counter } else { Type::Gauge },
             help,
         );
-        for (info, here) in &rows {
-            page.value(&name, &[("keyspace", &info.name)], tells(info, here));
+        for (info, stats) in &rows {
+            page.value(&name, &[("keyspace", &info.name)], value_of(info, stats));
         }
     }
 }
@@ -288,7 +290,7 @@ fn member(page: &mut Page, now: &MemberStatus, alarms: Vec<(NodeId, AlarmKind)>)
     }
 }
 
-/// What gRPC clients have asked, in grpc-prometheus' names.
+/// Writes the gRPC request metrics, under grpc-prometheus' names.
 pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
     let sum = |rpc: usize, of: fn(&RpcCounts) -> &AtomicU64| -> u64 {
         shards.iter().map(|shard| of(&shard.rpcs[rpc]).load(Ordering::Relaxed)).sum()
@@ -328,7 +330,7 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
     }
     handling(page, shards);
     clients(page, shards);
-    let answered = |path: &str| -> u64 {
+    let succeeded = |path: &str| -> u64 {
         let rpc = rpcs::find(path).expect("an RPC of the table");
         shards.iter().map(|s| s.rpcs[rpc].handled[0].load(Ordering::Relaxed)).sum()
     };
@@ -336,13 +338,13 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
         "etcd_mvcc_range_total",
         Type::Counter,
         "Total number of ranges seen by this member.",
-        answered("/etcdserverpb.KV/Range") + answered("/etcdserverpb.KV/RangeStream"),
+        succeeded("/etcdserverpb.KV/Range") + succeeded("/etcdserverpb.KV/RangeStream"),
     );
     page.one(
         "etcd_server_learner_promote_successes",
         Type::Counter,
         "The total number of successful learner promotions requested through this member.",
-        answered("/etcdserverpb.Cluster/MemberPromote"),
+        succeeded("/etcdserverpb.Cluster/MemberPromote"),
     );
     let bytes = |of: fn(&Counters) -> &AtomicU64| -> u64 {
         shards.iter().map(|shard| of(shard).load(Ordering::Relaxed)).sum()
@@ -379,7 +381,7 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
     );
 }
 
-/// How long RPCs took, where that is measured.
+/// Writes the RPC latency histograms, if timing is enabled.
 fn handling(page: &mut Page, shards: &[Arc<Counters>]) {
     let threads = || shards.iter().filter_map(|shard| shard.timing());
     if threads().next().is_none() {
@@ -398,7 +400,7 @@ fn handling(page: &mut Page, shards: &[Arc<Counters>]) {
     }
 }
 
-/// Requests by the version that clients speak.
+/// Writes the request counts by client API version.
 fn clients(page: &mut Page, shards: &[Arc<Counters>]) {
     let name = "etcd_server_client_requests_total";
     page.family(name, Type::Counter, "The total number of client requests per client version.");
@@ -415,7 +417,7 @@ fn clients(page: &mut Page, shards: &[Arc<Counters>]) {
     }
 }
 
-/// What was asked of /health, /livez and /readyz, and how it went.
+/// Writes the result counters of `/health`, `/livez` and `/readyz`.
 pub fn checks(page: &mut Page, found: &Found) {
     page.one(
         "etcd_server_health_success",
@@ -459,7 +461,7 @@ fn labels(rpc: &Rpc) -> [(&'static str, &'static str); 3] {
     ]
 }
 
-/// The process as the kernel counts it. Whatever cannot be read is left out.
+/// Writes the process metrics from `/proc`. Values that cannot be read are omitted.
 pub fn process(page: &mut Page) {
     let facts = Process::read();
     let mut put = |name: &str, kind: Type, help: &str, value: Option<f64>| {
@@ -502,13 +504,13 @@ pub fn process(page: &mut Page) {
     put("os_fd_limit", Type::Gauge, "The file descriptor limit.", facts.open_files_max);
 }
 
-/// How many files the process may have open, where the system tells.
+/// Returns the process's limit on open files, if the system reports one.
 pub fn descriptors_max() -> Option<f64> {
     Process::read().open_files_max
 }
 
-/// Linux counts CPU time and start times in hundredths of a second towards user space, on every
-/// architecture that Rust servers run on.
+/// The unit of CPU times and start times in `/proc` (`USER_HZ`). It is 100 on every architecture
+/// that Rust servers run on.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -541,8 +543,8 @@ impl Process {
     }
 
     fn parse(stat: &str, status: &str, limits: &str, system: &str) -> Process {
-        // The command's name is in parentheses and may hold anything; fields count from after it,
-        // state being the third of them.
+        // The command name is in parentheses and may contain any character, so parsing starts after
+        // it, at field 3 (the state).
         let fields: Vec<&str> =
             stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
         let field = |number: usize| fields.get(number - 3).and_then(|f| f.parse::<f64>().ok());

@@ -1,14 +1,13 @@
-//! What clients see: etcd's v3 API over gRPC, and its HTTP paths, on one port.
+//! The client API: etcd's v3 gRPC services and its HTTP endpoints, served on the same port.
 //!
-//! Adapters only. A service here decodes a request, checks what can be checked without state,
-//! asks the node, and encodes the answer; whatever the simulator should be able to break lives in
-//! `node` and below. Nothing here reads a clock, draws a random number or starts a task, save
-//! `server`, which owns the listeners and the threads that serve connections.
+//! This module contains only adapters. A service decodes a request, runs the checks that need no
+//! state, calls the node, and encodes the response. Logic that the simulator should exercise
+//! belongs in `node` and below. Clocks, random numbers and tasks come from the node or from `Io`,
+//! except in `server`, which owns the listeners and the client threads.
 //!
-//! Read first: `convert` (proto and our own values, both ways), `errors` (the one table of codes
-//! and texts), then a service, say `kv`.
-//!
-//! HACKING.md says what a new RPC touches.
+//! Start with `convert` (conversions between protobuf and internal types) and `errors` (the table
+//! of gRPC codes and messages), then read a service such as `kv`. HACKING.md lists the steps to add
+//! an RPC.
 
 mod authority;
 pub mod caller;

@@ -1,14 +1,14 @@
-//! Which keyspace a request is for, as clients say that know nothing of keyspaces: by the name under which
-//! they dial the member, or by the port.
+//! Determines which keyspace a request is for. Clients that know nothing about keyspaces select one
+//! by the host name or the port that they connect to.
 //!
 //! ```text
-//! team-7.kv.example:2379      the first label, below --keyspace-domain
-//! kv.example, 10.0.0.1, ...   the default keyspace, as a member's own name is
+//! team-7.kv.example:2379      the first label of a name under --keyspace-domain
+//! kv.example, 10.0.0.1, ...   the default keyspace, as is a member's own host name
 //! ```
 //!
-//! Our own tools say it in metadata, which works without any name. Where several of these speak, they must
-//! agree: nothing is guessed. A name is an address and no credential: who may do what is each keyspace's own
-//! affair.
+//! Quorate's tools send the keyspace in a metadata header, which needs no DNS name. If a request
+//! selects a keyspace in several ways, they must all agree. A keyspace name is an address, not a
+//! credential: each keyspace enforces its own permissions.
 
 use super::server::Via;
 use crate::types::keyspace::is_keyspace_name;
@@ -17,26 +17,28 @@ use tonic::Status;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{HeaderValue, Request, header};
 
-/// What our own tools name the keyspace in.
+/// The metadata header in which Quorate's tools name the keyspace.
 pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
 
 /// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
 pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
-/// The response header with the first names of those keyspaces, separated by commas.
+/// The response header with the names of the first keyspaces that a snapshot lacks, separated by
+/// commas.
 pub const MISSING_HEADER: &str = "quorate-keyspaces-missing";
 
-/// `KEYSPACE_HEADER` where JSON is asked for.
-const BY_GATEWAY: &str = "grpc-metadata-quorate-keyspace";
+/// The form of `KEYSPACE_HEADER` in requests to the JSON gateway.
+const GATEWAY_KEYSPACE_HEADER: &str = "grpc-metadata-quorate-keyspace";
 
-/// What the flags say of names.
+/// Options for selecting keyspaces by host name.
 #[derive(Clone, Debug, Default)]
 pub struct Naming {
-    /// Below which host names begin with a keyspace's.
+    /// The domain under which a host name's first label is a keyspace name (`--keyspace-domain`).
     pub domain: Option<String>,
 }
 
 impl Naming {
-    /// The keyspace that a request names, if it does. Members are dialled by names of their own.
+    /// Returns the keyspace that a request selects, if any. `is_member` recognises the members' own
+    /// host names, which select no keyspace.
     pub fn named<B>(
         &self,
         request: &Request<B>,
@@ -45,25 +47,27 @@ impl Naming {
     ) -> Result<Option<String>, Status> {
         let headers = request.headers();
         let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-        let said = headers.get_all(KEYSPACE_HEADER).iter().chain(headers.get_all(BY_GATEWAY));
-        let mut names: Vec<String> = via.keyspace.iter().cloned().chain(said.map(text)).collect();
+        let sent = headers.get_all(KEYSPACE_HEADER).iter().chain(headers.get_all(GATEWAY_KEYSPACE_HEADER));
+        let mut names: Vec<String> = via.keyspace.iter().cloned().chain(sent.map(text)).collect();
         if self.domain.is_some() {
             names.extend(via.server_name.iter().filter_map(|host| self.label(host, &is_member)));
             let hosts = headers.get_all(header::HOST).iter().map(text);
             for host in request.uri().authority().map(ToString::to_string).into_iter().chain(hosts)
             {
-                // Old clients say a URL, or a list of endpoints.
-                let said = via.originals.of(&host);
+                // Old clients send a URL or a list of endpoints as the authority, so check the
+                // value from before it was rewritten.
+                let sent = via.originals.of(&host);
                 let is_between = |c: char| !c.is_ascii_alphanumeric() && !"-._".contains(c);
-                let parts = said.iter().flat_map(|said| said.split(is_between));
+                let parts = sent.iter().flat_map(|sent| sent.split(is_between));
                 names.extend(parts.filter_map(|part| self.label(part, &is_member)));
-                // What is no host name must not pass for the default keyspace's.
+                // An invalid host name must be rejected instead of falling through to the default
+                // keyspace.
                 let parsed = host.parse::<Authority>().map_err(|_| {
                     Status::invalid_argument(format!(
                         "quorate: invalid host name {host:?} in the request"
                     ))
                 });
-                if !host.is_empty() && said.is_empty() {
+                if !host.is_empty() && sent.is_empty() {
                     names.extend(self.label(parsed?.host(), &is_member));
                 }
             }
@@ -80,13 +84,14 @@ impl Naming {
         }
     }
 
-    /// The only one into which a certificate for `user@keyspace` leads, also where another has no users.
+    /// Returns the keyspace in a certificate name of the form `user@keyspace`. Such a certificate
+    /// is confined to that keyspace, even if another keyspace has auth disabled.
     fn of_certificate(&self, via: &Via) -> Option<String> {
         let (_, name) = via.certificate.as_ref()?.0.rsplit_once('@')?;
         (self.domain.is_some() && is_keyspace_name(name)).then(|| name.to_string())
     }
 
-    /// Whether a member is reached at `url` by the name that would be the keyspace's.
+    /// Returns whether the member URL `url` already uses the host name that `keyspace` would get.
     pub fn is_taken(&self, keyspace: &str, url: &str) -> bool {
         let both = self.domain.as_ref().zip(Url::parse(url).ok());
         both.is_some_and(|(domain, url)| {
@@ -94,15 +99,16 @@ impl Naming {
         })
     }
 
-    /// The keyspace that a host name begins with.
+    /// Returns the keyspace named by the first label of `host`, if `host` is under the domain and
+    /// is not a member's name.
     fn label(&self, host: &str, is_member: impl Fn(&str) -> bool) -> Option<String> {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let below = host.strip_suffix(self.domain.as_ref()?)?.strip_suffix('.')?;
         (!is_member(&host)).then(|| below.split('.').next().unwrap_or(below).to_string())
     }
 
-    /// Where a client of the keyspace reaches the member that is reached at `url` otherwise, where it would be
-    /// in the default keyspace. `None` if there is no such name.
+    /// Rewrites a member's client URL, which leads to the default keyspace, so that it leads to
+    /// `keyspace`. Returns `None` if there is no such URL.
     pub fn within(&self, keyspace: &str, url: &str) -> Option<String> {
         let (domain, url) = (self.domain.as_ref()?, Url::parse(url).ok()?);
         let scheme = match url.scheme() {
@@ -117,7 +123,7 @@ impl Naming {
     }
 }
 
-/// `--keyspace-domain`, checked.
+/// Validates and normalises the value of `--keyspace-domain`.
 pub fn domain(text: &str) -> Result<String, String> {
     let domain = text.trim_matches('.').to_ascii_lowercase();
     let is_label = |label: &str| is_keyspace_name(label) || label == "default";
@@ -135,10 +141,10 @@ mod tests {
         Naming { domain: Some("kv.example".into()) }
     }
 
-    fn named(host: &str, via: Via, said: Option<&str>) -> Result<Option<String>, tonic::Code> {
+    fn named(host: &str, via: Via, sent: Option<&str>) -> Result<Option<String>, tonic::Code> {
         let mut request = Request::builder().uri("/x").header(header::HOST, host);
-        if let Some(said) = said {
-            request = request.header(KEYSPACE_HEADER, said);
+        if let Some(sent) = sent {
+            request = request.header(KEYSPACE_HEADER, sent);
         }
         let request = request.body(()).expect("a request");
         let is_member = |host: &str| host == "node1.kv.example";
@@ -178,14 +184,14 @@ mod tests {
 
     #[test]
     fn an_old_client_names_its_keyspace_among_its_endpoints() {
-        let of = |said: &str| {
+        let of = |sent: &str| {
             let via = Via::default();
-            via.originals.keep("x.kv.example".into(), said.into()).expect("the first");
+            via.originals.keep("x.kv.example".into(), sent.into()).expect("the first");
             named("x.kv.example", via, None)
         };
-        for said in ["http://a.kv.example", "#initially=[a.kv.example:1;https://a.m2.kv.example:1]"]
+        for sent in ["http://a.kv.example", "#initially=[a.kv.example:1;https://a.m2.kv.example:1]"]
         {
-            assert_eq!(of(said), Ok(Some("a".into())), "{said}");
+            assert_eq!(of(sent), Ok(Some("a".into())), "{sent}");
         }
         assert_eq!(of("#initially=[node1.kv.example:1;10.0.0.1:1]"), Ok(None));
         assert_eq!(
@@ -195,18 +201,18 @@ mod tests {
     }
 
     #[test]
-    fn signs_must_agree() {
+    fn keyspace_selectors_must_agree() {
         let tls = |name: &str| Via { server_name: Some(name.into()), ..Via::default() };
         let port = |name: &str| Via { keyspace: Some(name.into()), ..Via::default() };
         assert_eq!(named("a.kv.example", tls("a.kv.example"), Some("a")), Ok(Some("a".into())));
         assert_eq!(named("10.0.0.1:1", tls("a.kv.example"), None), Ok(Some("a".into())));
         assert_eq!(named("10.0.0.1:1", port("a"), None), Ok(Some("a".into())));
-        for (host, via, said) in [
+        for (host, via, sent) in [
             ("a.kv.example", tls("b.kv.example"), None),
             ("a.kv.example", port("b"), None),
             ("a.kv.example", Via::default(), Some("b")),
         ] {
-            assert_eq!(named(host, via, said), Err(tonic::Code::PermissionDenied));
+            assert_eq!(named(host, via, sent), Err(tonic::Code::PermissionDenied));
         }
         for host in ["a b.kv.example", "a.kv.example#", "a.kv.example/x", "a.kv.example:80:80"] {
             assert_eq!(
@@ -222,14 +228,14 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_told_names_that_keep_them_in_their_keyspace() {
+    fn member_urls_keep_clients_in_their_keyspace() {
         let within = |url| naming().within("a", url);
-        for (url, told) in [
+        for (url, expected) in [
             ("https://node1.kv.example:2379", Some("https://a.node1.kv.example:2379")),
             ("http://10.0.0.1:2379", Some("http://a.kv.example:2379")),
             ("unix://a.sock:0", None),
         ] {
-            assert_eq!(within(url).as_deref(), told, "{url}");
+            assert_eq!(within(url).as_deref(), expected, "{url}");
         }
         assert_eq!(Naming::default().within("a", "http://b:1"), None);
         let is_taken = |name| naming().is_taken(name, "https://node1.kv.example:2379");

@@ -1,17 +1,18 @@
-//! Passwords: slow to compare on purpose, so never on a thread that serves clients.
+//! Password hashing and verification. bcrypt is deliberately slow, so it never runs on a client
+//! thread.
 
 use crate::node::NodeHandle;
 use crate::types::ApiError;
 use bytes::Bytes;
 use tonic::Status;
 
-/// What bcrypt takes; more would be cut off unseen.
+/// bcrypt's maximum input length. A longer password would be truncated silently.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// A hash with a salt of its own, in bcrypt's text form.
+/// Hashes a password with a random salt, and returns the hash in bcrypt's text format.
 pub async fn hash(node: &NodeHandle, password: String, cost: u32) -> Result<Bytes, Status> {
     if password.len() > PASSWORD_BYTES_MAX {
-        // The words of the library that etcd uses.
+        // The message is that of the bcrypt library that etcd uses.
         return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
     }
     let salt: [u8; 16] = node.random_bytes();
@@ -22,8 +23,8 @@ pub async fn hash(node: &NodeHandle, password: String, cost: u32) -> Result<Byte
     }
 }
 
-/// Whether a password is the one that was hashed; never, where nothing was. That takes as long as
-/// any other answer at this `cost`: who is no user must not be told by the time.
+/// Returns whether `password` matches `hash`. Without a hash it returns false, but still runs
+/// bcrypt at `cost`, so that timing does not reveal whether a user exists.
 pub async fn is_right(
     node: &NodeHandle,
     password: String,

@@ -1,7 +1,7 @@
-//! Something that is made piece by piece, as fast as its client takes the pieces.
+//! Response streams whose chunks are produced only as fast as the client reads them.
 //!
-//! What the next piece is made of is lent to the client: it is gone when nothing is taken for too long
-//! (`node::lanes`), and then the client is told so.
+//! The state that produces the next chunk is subject to timeouts (`node::lanes`). If the client
+//! stalls for too long, the state is dropped and the client gets an error.
 
 use super::unfold::unfold;
 use crate::node::NodeHandle;
@@ -10,25 +10,26 @@ use std::future::Future;
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
-/// A piece and what is left to make others of; `None` after the last.
-pub type Made<P, R> = Result<Option<(P, R)>, Status>;
+/// The next chunk and the state for producing the remaining ones, or `None` after the last chunk.
+pub type NextChunk<P, R> = Result<Option<(P, R)>, Status>;
 
-/// The stream of all pieces that `make` makes of `rest`.
-pub fn pieces<P, R, F, Fut>(node: &NodeHandle, rest: R, patience: Patience, make: F) -> BoxStream<P>
+/// Returns a stream that calls `make` repeatedly, starting with the state `state`.
+pub fn chunk_stream<P, R, F, Fut>(node: &NodeHandle, state: R, timeouts: Patience, make: F) -> BoxStream<P>
 where
     P: Send + 'static,
     R: Send + 'static,
     F: Fn(NodeHandle, R) -> Fut + Copy + Send + Unpin + 'static,
-    Fut: Future<Output = Made<P, R>> + Send + 'static,
+    Fut: Future<Output = NextChunk<P, R>> + Send + 'static,
 {
-    suspendable_pieces(node, rest, patience, |_| None, make)
+    suspendable_chunk_stream(node, state, timeouts, |_| None, make)
 }
 
-/// Like `pieces`, but a client that stalls is not cut off if `suspend` can release what `rest` pins.
-pub fn suspendable_pieces<P, R, F, Fut>(
+/// Like `chunk_stream`, but a stalled client is not cut off if `suspend` can release the pages that
+/// `state` pins.
+pub fn suspendable_chunk_stream<P, R, F, Fut>(
     node: &NodeHandle,
-    rest: R,
-    patience: Patience,
+    state: R,
+    timeouts: Patience,
     suspend: fn(R) -> Option<R>,
     make: F,
 ) -> BoxStream<P>
@@ -36,23 +37,23 @@ where
     P: Send + 'static,
     R: Send + 'static,
     F: Fn(NodeHandle, R) -> Fut + Copy + Send + Unpin + 'static,
-    Fut: Future<Output = Made<P, R>> + Send + 'static,
+    Fut: Future<Output = NextChunk<P, R>> + Send + 'static,
 {
-    let lent = node.lend_suspendable(rest, patience, suspend);
+    let lent = node.lend_suspendable(state, timeouts, suspend);
     let node = node.clone();
     let step = move |lent: Option<Lent<R>>| {
         let node = node.clone();
         async move {
             let lent = lent?;
-            let Some(rest) = lent.take() else {
+            let Some(state) = lent.take() else {
                 let text = "quorate: the client did not read the response in time; read faster or \
                             request less data";
                 return Some((Err(Status::resource_exhausted(text)), None));
             };
-            match make(node.clone(), rest).await {
-                Ok(Some((piece, rest))) => {
-                    lent.put(rest, node.now());
-                    Some((Ok(piece), Some(lent)))
+            match make(node.clone(), state).await {
+                Ok(Some((chunk, state))) => {
+                    lent.put(state, node.now());
+                    Some((Ok(chunk), Some(lent)))
                 }
                 Ok(None) => None,
                 Err(status) => Some((Err(status), None)),

@@ -1,5 +1,5 @@
-//! What is asked at which port: not every port serves everything, and members' ports answer
-//! strangers as etcd's do.
+//! Defines which requests each kind of port serves, and how peer ports respond to HTTP requests
+//! from non-members, which matches etcd.
 
 use super::server::Serves;
 use crate::io::Lines;
@@ -22,7 +22,8 @@ impl Serves {
         matches!(self, Serves::Everything | Serves::Grpc | Serves::Strangers)
     }
 
-    /// Whether a page may be asked for here; for strangers those of `stranger` come before.
+    /// Returns whether this kind of port serves the HTTP path. On a peer port, `peer_port_response`
+    /// handles its own paths first.
     pub fn page(self, path: &str) -> bool {
         let status = path.starts_with("/health")
             || path.starts_with("/livez")
@@ -37,16 +38,17 @@ impl Serves {
     }
 }
 
-/// What etcd's members ask each other by HTTP, answered at a members' port; `None` for all else.
-pub fn stranger(node: &NodeHandle, request: &Request<Body>) -> Option<Response<Body>> {
+/// Responds on a peer port to the HTTP paths that etcd members use among themselves. Returns `None`
+/// for any other path.
+pub fn peer_port_response(node: &NodeHandle, request: &Request<Body>) -> Option<Response<Body>> {
     let path = request.uri().path();
     let is_raft = path == "/raft" || path.starts_with("/raft/");
     if !is_raft && path != "/members" {
         return None;
     }
     let (status, kind, text) = if is_raft {
-        etcd_knocks(request.headers());
-        // etcd understands this text: it logs "server version incompatibility" and waits.
+        warn_of_etcd_peer(request.headers());
+        // etcd recognises this text: it logs "server version incompatibility" and waits.
         (412, "text/plain; charset=utf-8", "incompatible version\n".to_string())
     } else if request.method() == Method::GET {
         (200, "application/json", members(&node.members()))
@@ -62,25 +64,26 @@ pub fn stranger(node: &NodeHandle, request: &Request<Body>) -> Option<Response<B
     Some(response)
 }
 
-/// An etcd member that takes this one for its like. One line in a while: it asks for ever.
-fn etcd_knocks(headers: &HeaderMap) {
+/// Logs a warning that an etcd member tried to connect as a peer. The warning is rate-limited,
+/// because etcd retries forever.
+fn warn_of_etcd_peer(headers: &HeaderMap) {
     static LINES: Lines = Lines::new();
-    let Some(left_out) = LINES.due("") else { return };
-    let said = |name: &str| {
+    let Some(suppressed) = LINES.due("") else { return };
+    let header_text = |name: &str| {
         let value = headers.get(name).and_then(|value| value.to_str().ok());
         value.unwrap_or("unknown").chars().take(100).collect::<String>()
     };
     tracing::warn!(
-        "remote-peer-id" = said("x-server-from"),
-        "remote-peer-version" = said("x-server-version"),
-        "remote-peer-urls" = said("x-peerurls"),
-        "left-out" = left_out,
+        "remote-peer-id" = header_text("x-server-from"),
+        "remote-peer-version" = header_text("x-server-version"),
+        "remote-peer-urls" = header_text("x-peerurls"),
+        "left-out" = suppressed,
         "an etcd member tried to connect as a peer, but etcd and Quorate members cannot be mixed \
          in one cluster; migrate the data with a snapshot or \"etcdctl make-mirror\""
     );
 }
 
-/// As etcd writes its members, in the order of their ids.
+/// Formats the members as JSON in etcd's format, sorted by ID.
 fn members(rows: &[Member]) -> String {
     let mut rows: Vec<&Member> = rows.iter().collect();
     rows.sort_by_key(|row| row.id);
@@ -102,13 +105,13 @@ fn members(rows: &[Member]) -> String {
     format!("{}\n", Value::Array(rows.into_iter().map(one).collect()))
 }
 
-/// A body that keeps its place until it has been sent or given up.
-pub struct Held {
+/// A response body that holds a semaphore permit until it has been sent or dropped.
+pub struct PermitBody {
     pub body: Body,
-    pub place: Option<OwnedSemaphorePermit>,
+    pub permit: Option<OwnedSemaphorePermit>,
 }
 
-impl tonic::codegen::Body for Held {
+impl tonic::codegen::Body for PermitBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -118,7 +121,7 @@ impl tonic::codegen::Body for Held {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if frame.is_none() {
-            self.place = None;
+            self.permit = None;
         }
         Poll::Ready(frame)
     }
@@ -130,20 +133,20 @@ impl tonic::codegen::Body for Held {
     }
 }
 
-/// Accepted connections of the process, by the kind of port.
+/// Writes the metrics of accepted connections, by kind of port.
 pub fn metrics(page: &mut Page) {
-    let rooms = [("client", &CLIENTS), ("peer", &PEERS)];
+    let budgets = [("client", &CLIENTS), ("peer", &PEERS)];
     let mut family = |name: &str, kind, help: &str, value: fn(&Room) -> u64| {
         page.family(name, kind, help);
-        for (port, room) in rooms {
-            page.value(name, &[("port", port)], value(room));
+        for (port, budget) in budgets {
+            page.value(name, &[("port", port)], value(budget));
         }
     };
     family(
         "quorate_connections_open",
         Type::Gauge,
         "Accepted connections that are open.",
-        |room| room.open() as u64,
+        |budget| budget.open() as u64,
     );
     family(
         "quorate_connections_refused_total",

@@ -1,12 +1,12 @@
-//! The types that `proto/generate` has made of `proto/`. No code of ours.
+//! The types that `proto/generate` generates from `proto/`.
 //!
-//! Keys and values are `Bytes`: they share the buffer that the request arrived in. A request that
-//! is kept longer than its connection's turn should be copied or encoded once.
+//! Keys and values are `Bytes` that share the buffer in which the request arrived. A request that
+//! is kept for long should be copied or encoded once, so that it does not pin that buffer.
 
-// Generated code follows its generator's taste.
+// Generated code is exempt from the project's lints.
 #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all, unused)]
 
-/// All messages and services, as protobuf describes them.
+/// The encoded protobuf descriptors of all messages and services.
 pub static DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/descriptors.bin");
 
 pub mod authpb {
@@ -29,7 +29,7 @@ pub mod v3electionpb {
     include!("../../proto/generated/v3electionpb.rs");
 }
 
-/// Our own.
+/// Quorate's own services, which etcd does not have.
 pub mod quorate {
     include!("../../proto/generated/quorate.rs");
 }

@@ -1,9 +1,9 @@
-//! KV.RangeStream: a range in pieces, all of one moment, so that neither side has to hold it
-//! whole. (etcd 3.7.)
+//! `KV.RangeStream` from etcd 3.7: streams a range in chunks that all reflect one revision, so that
+//! neither side has to hold the whole result.
 
 use super::convert::{range_from_proto, range_reply_to_proto};
 use super::header::header;
-use super::pieces::{Made, suspendable_pieces};
+use super::pieces::{NextChunk, suspendable_chunk_stream};
 use super::proto::etcdserverpb as pb;
 use super::reading::Paused;
 use crate::mvcc::{RangeRead, Totals};
@@ -15,17 +15,17 @@ use crate::types::reply::{KeyValue, RangeReply};
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
-/// Keys of the first piece; each next one has twice as many, while it is short.
-const KEYS_FIRST: usize = 10;
+/// Number of keys in the first chunk. The number doubles with each chunk while chunks stay small.
+const FIRST_CHUNK_KEYS: usize = 10;
 
-/// The request, if etcd answers such a one in pieces. Without an order but with another target than
-/// the key, it is sorted as Range sorts it.
+/// Converts the request, rejecting the options that etcd does not support for streaming. A request
+/// with no sort order but a sort target other than the key is sorted as Range would sort it.
 pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
     use pb::range_request::{SortOrder, SortTarget};
     let by_key = request.sort_target == SortTarget::Key as i32
         && request.sort_order == SortOrder::Ascend as i32;
     if request.sort_order != SortOrder::None as i32 && !by_key {
-        // An order that does not exist is refused as such.
+        // An invalid sort order is reported as invalid, not as unsupported.
         range_from_proto(request)?;
         return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
     }
@@ -41,25 +41,27 @@ pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
     Ok(range_from_proto(request)?)
 }
 
-/// What is still to be sent.
-struct Rest {
-    /// Goes with the last piece; `None` after it.
+/// The state of a stream between two chunks.
+struct Chunker {
+    /// The response header, which is sent with the last chunk and is `None` afterwards.
     header: Option<pb::ResponseHeader>,
-    /// From the second piece on, except after a suspension.
+    /// The stream's slot among the long reads. It is acquired once a chunk needs more than one time
+    /// slice, and released on suspension.
     place: Option<Place>,
-    /// The next piece so far.
+    /// The entries collected for the next chunk.
     kvs: Vec<KeyValue>,
     bytes: usize,
-    /// Keys that it should have, and bytes at which it has enough.
+    /// The chunk is complete when it has this many keys, or `bytes_max` bytes.
     keys: usize,
     bytes_max: usize,
 }
 
-impl Rest {
-    /// Goes on with the piece; whether it is complete, and then the totals with the last one. It has
-    /// one entry too many otherwise: only who knows of a next one knows that this was not the last.
+impl Chunker {
+    /// Reads for one time slice. Returns `None` if the chunk is incomplete, `Some(Some(totals))`
+    /// for the last chunk, and `Some(None)` for any other complete chunk. In that last case `kvs`
+    /// has one extra entry, which proves that another chunk follows.
     fn turn(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
-        let Rest { kvs, bytes, keys, bytes_max, .. } = self;
+        let Chunker { kvs, bytes, keys, bytes_max, .. } = self;
         let totals = read.turn(&mut { TURN_STEPS }, &mut |found| {
             let is_enough = kvs.len() >= *keys || *bytes >= *bytes_max;
             let kv = found.key_value()?;
@@ -72,69 +74,70 @@ impl Rest {
     }
 }
 
-/// The answer's messages.
+/// Returns the stream of response messages for `read`.
 pub fn stream(node: &NodeHandle, read: RangeRead) -> BoxStream<pb::RangeStreamResponse> {
-    let rest = Rest {
+    let chunker = Chunker {
         header: Some(header(node, read.revision())),
         place: None,
         kvs: Vec::new(),
         bytes: 0,
-        keys: KEYS_FIRST,
+        keys: FIRST_CHUNK_KEYS,
         bytes_max: node.limits().request_bytes_max,
     };
     let read = Paused::Pinned(Box::new(read));
-    suspendable_pieces(node, (Some(read), rest), Patience::ANSWER, suspend, next)
+    suspendable_chunk_stream(node, (Some(read), chunker), Patience::ANSWER, suspend, next)
 }
 
-/// The read is `None` after the last piece.
-type State = (Option<Paused>, Rest);
+/// The paused read, which is `None` after the last chunk, and the stream's other state.
+type State = (Option<Paused>, Chunker);
 
-/// A client decodes a whole piece, and may buffer many, before the server sees any progress. So no
-/// length of silence shows that it has given up.
-fn suspend((read, rest): State) -> Option<State> {
+/// Suspends a stalled stream instead of ending it. A client decodes a whole chunk, and may buffer
+/// many, before the server sees any progress, so no idle period proves that the client has given
+/// up.
+fn suspend((read, chunker): State) -> Option<State> {
     let read = match read {
         Some(read) => Some(read.suspend()?),
         None => None,
     };
-    Some((read, Rest { place: None, ..rest }))
+    Some((read, Chunker { place: None, ..chunker }))
 }
 
-async fn next(node: NodeHandle, (read, mut rest): State) -> Made<pb::RangeStreamResponse, State> {
+async fn next(node: NodeHandle, (read, mut chunker): State) -> NextChunk<pb::RangeStreamResponse, State> {
     let Some(read) = read else { return Ok(None) };
     let mut read = read.resume(&node)?;
     let failed = |error: StorageError| node.read_failed(error.into());
-    let at_once = if rest.place.is_none() { rest.turn(&mut read).map_err(failed)? } else { None };
-    let totals = match at_once {
+    let inline = if chunker.place.is_none() { chunker.turn(&mut read).map_err(failed)? } else { None };
+    let totals = match inline {
         Some(totals) => totals,
         None => {
-            if rest.place.is_none() {
-                rest.place = Some(node.place().await?);
+            if chunker.place.is_none() {
+                chunker.place = Some(node.place().await?);
             }
-            let mut slot = Some((read, rest));
-            let turned = node.in_turns(move || {
-                let (read, rest) = slot.as_mut()?;
-                let turned = rest.turn(read).transpose()?;
-                Some(turned.map(|totals| (totals, slot.take())))
+            let mut slot = Some((read, chunker));
+            let outcome = node.in_turns(move || {
+                let (read, chunker) = slot.as_mut()?;
+                let outcome = chunker.turn(read).transpose()?;
+                Some(outcome.map(|totals| (totals, slot.take())))
             });
-            let turned = turned.await?.map_err(failed)?;
-            (read, rest) = turned.1.expect("what was read is given back");
-            turned.0
+            let outcome = outcome.await?.map_err(failed)?;
+            (read, chunker) = outcome.1.expect("the worker returns the read's state");
+            outcome.0
         }
     };
-    let mut kvs = std::mem::take(&mut rest.kvs);
+    let mut kvs = std::mem::take(&mut chunker.kvs);
     let range = match totals {
         Some(Totals { more, count }) => {
-            range_reply_to_proto(rest.header.take(), RangeReply { kvs, more, count })
+            range_reply_to_proto(chunker.header.take(), RangeReply { kvs, more, count })
         }
         None => {
-            rest.kvs.extend(kvs.pop());
-            if rest.bytes < rest.bytes_max / 2 {
-                rest.keys = rest.keys.saturating_mul(2);
+            chunker.kvs.extend(kvs.pop());
+            if chunker.bytes < chunker.bytes_max / 2 {
+                chunker.keys = chunker.keys.saturating_mul(2);
             }
-            rest.bytes = 0;
+            chunker.bytes = 0;
             range_reply_to_proto(None, RangeReply { kvs, more: false, count: 0 })
         }
     };
     let read = totals.is_none().then_some(Paused::Pinned(read));
-    Ok(Some((pb::RangeStreamResponse { range_response: Some(range) }, (read, rest))))
+    Ok(Some((pb::RangeStreamResponse { range_response: Some(range) }, (read, chunker))))
 }

@@ -1,9 +1,9 @@
-//! Ranges on their way to a client: read at once where that takes a moment, else in the lane of long
-//! reads, and never held whole where they are long.
+//! Executes range reads for clients. Short reads run on the client thread, and longer ones on the
+//! long-read worker. A large result is never held in memory as a whole.
 //!
-//! A message of gRPC says its length first. So a long range is gone through twice: once for the
-//! length (mostly without a look at values), and once, as the client takes them, for the bytes
-//! (`long`). The state that is read is the same both times.
+//! A gRPC message starts with its length, so a large range is scanned twice: once to measure it,
+//! mostly without loading values, and once to encode it as the client reads (`long`). Both scans
+//! see the same state.
 
 use super::wire::entry_len;
 use crate::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};
@@ -12,22 +12,22 @@ use crate::node::lanes::{Place, TURN_STEPS};
 use crate::types::reply::{KeyValue, RangeReply, TxnReply};
 use crate::types::{ApiError, StorageError};
 
-/// Bytes whose copying takes as long as a step.
+/// Number of bytes whose copying costs as much time as one step of a read.
 const STEP_BYTES: usize = 512;
-/// Answers up to this size are held and sent as one.
-const WHOLE_BYTES_MAX: usize = 512 << 10;
+/// Maximum size of a response that is buffered and sent as a whole.
+const BUFFERED_BYTES_MAX: usize = 512 << 10;
 
-/// A range that was gone through once.
+/// A range that has been scanned once to measure its encoded size.
 #[derive(Debug)]
 pub struct Measured {
-    /// At its beginning again.
+    /// The read, rewound to its start.
     pub read: RangeRead,
     pub totals: Totals,
-    /// Of the entries as fields of a `RangeResponse`.
+    /// Encoded size of the entries as fields of a `RangeResponse`.
     pub bytes: usize,
 }
 
-/// A range between two chunks of its answer.
+/// A range read that is paused between two chunks of its response.
 #[derive(Debug)]
 pub enum Paused {
     Pinned(Box<RangeRead>),
@@ -35,7 +35,7 @@ pub enum Paused {
 }
 
 impl Paused {
-    /// Releases the pages. `None` if the read could not continue without them.
+    /// Releases the read's pinned pages. Returns `None` if the read could not resume without them.
     pub fn suspend(self) -> Option<Paused> {
         match self {
             Paused::Pinned(read) => Some(Paused::Suspended(Box::new(read.suspend()?))),
@@ -51,11 +51,11 @@ impl Paused {
     }
 }
 
-/// What the ranges of a request have come to.
+/// The result of reading a request's ranges.
 pub enum Ranges {
-    Whole(Vec<RangeReply>),
-    /// Too long to be held.
-    Long(Vec<Measured>, Place),
+    Buffered(Vec<RangeReply>),
+    /// The ranges are too large to buffer, and must be streamed.
+    Streamed(Vec<Measured>, Place),
 }
 
 fn collect(
@@ -75,8 +75,9 @@ fn reply(kvs: Vec<KeyValue>, totals: Totals) -> RangeReply {
     RangeReply { kvs, more: totals.more, count: totals.count }
 }
 
-/// The whole range, if the steps that are left are enough for it; else it is at its beginning again.
-pub fn at_once(
+/// Reads the whole range if the remaining `steps` suffice. Otherwise it rewinds the read and
+/// returns `None`.
+pub fn try_read_inline(
     read: &mut RangeRead,
     steps: &mut usize,
 ) -> Result<Option<RangeReply>, StorageError> {
@@ -88,34 +89,35 @@ pub fn at_once(
     Ok(totals.map(|totals| reply(kvs, totals)))
 }
 
-/// Reads ranges of one request.
+/// Reads the ranges of one request, moving to the long-read worker if they take too long.
 pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Ranges, ApiError> {
     let failed = |error| node.read_failed(error);
     let mut steps = TURN_STEPS;
     let mut replies = Vec::with_capacity(reads.len());
     for read in &mut reads {
-        match at_once(read, &mut steps).map_err(|error| failed(error.into()))? {
+        match try_read_inline(read, &mut steps).map_err(|error| failed(error.into()))? {
             Some(reply) => replies.push(reply),
             None => break,
         }
     }
     if replies.len() == reads.len() {
-        return Ok(Ranges::Whole(replies));
+        return Ok(Ranges::Buffered(replies));
     }
     drop(replies);
     let place = node.place().await?;
     let mut measuring = Some(Measuring::new(reads, place));
     let measured = node.in_turns(move || Measuring::turn(&mut measuring).transpose()).await?;
     let (measured, place) = measured.map_err(failed)?;
-    if measured.iter().map(|range| range.bytes).sum::<usize>() > WHOLE_BYTES_MAX {
-        return Ok(Ranges::Long(measured, place));
+    if measured.iter().map(|range| range.bytes).sum::<usize>() > BUFFERED_BYTES_MAX {
+        return Ok(Ranges::Streamed(measured, place));
     }
-    let mut collecting = Collecting { left: measured.into_iter(), now: None, replies: Vec::new() };
+    let mut collecting = Collecting { remaining: measured.into_iter(), current: None, replies: Vec::new() };
     let replies = node.in_turns(move || collecting.turn().transpose()).await?;
-    replies.map(Ranges::Whole).map_err(|error| failed(error.into()))
+    replies.map(Ranges::Buffered).map_err(|error| failed(error.into()))
 }
 
-/// The compares of a txn that only reads; then its answer but for the ranges, and these.
+/// Evaluates the compares of a read-only transaction. Returns its reply with the ranges left out,
+/// and the reads for those ranges.
 pub async fn txn(
     node: &NodeHandle,
     mut txn: TxnRead,
@@ -128,35 +130,35 @@ pub async fn txn(
     node.in_turns(move || txn.turn(TURN_STEPS).transpose()).await?.map_err(failed)
 }
 
-/// As `ranges`, for those whose answers are known to be short.
-pub async fn short(node: &NodeHandle, reads: Vec<RangeRead>) -> Result<Vec<RangeReply>, ApiError> {
+/// Like `ranges`, for callers whose results are known to be small.
+pub async fn small_ranges(node: &NodeHandle, reads: Vec<RangeRead>) -> Result<Vec<RangeReply>, ApiError> {
     match ranges(node, reads).await? {
-        Ranges::Whole(replies) => Ok(replies),
-        Ranges::Long(..) => Err(ApiError::TooManyRequests),
+        Ranges::Buffered(replies) => Ok(replies),
+        Ranges::Streamed(..) => Err(ApiError::TooManyRequests),
     }
 }
 
-/// Finds out how long answers are.
+/// Measures the encoded size of ranges, one time slice at a time.
 struct Measuring {
     place: Place,
-    left: std::vec::IntoIter<RangeRead>,
-    /// With the bytes of what was found so far.
-    now: Option<(RangeRead, usize)>,
-    /// Bytes of the orders that are done.
-    ordered: usize,
+    remaining: std::vec::IntoIter<RangeRead>,
+    /// The range being measured, and its encoded size so far.
+    current: Option<(RangeRead, usize)>,
+    /// Memory in bytes that the sorted results of the finished ranges occupy.
+    sorted_bytes: usize,
     done: Vec<Measured>,
 }
 
 impl Measuring {
     fn new(mut reads: Vec<RangeRead>, place: Place) -> Measuring {
         reads.iter_mut().for_each(RangeRead::rewind);
-        Measuring { place, left: reads.into_iter(), now: None, ordered: 0, done: Vec::new() }
+        Measuring { place, remaining: reads.into_iter(), current: None, sorted_bytes: 0, done: Vec::new() }
     }
 
     fn turn(slot: &mut Option<Measuring>) -> Result<Option<(Vec<Measured>, Place)>, ReadError> {
         let Some(this) = slot else { return Ok(None) };
-        let next = || this.left.next().map(|read| (read, 0));
-        let Some((mut read, mut bytes)) = this.now.take().or_else(next) else {
+        let next = || this.remaining.next().map(|read| (read, 0));
+        let Some((mut read, mut bytes)) = this.current.take().or_else(next) else {
             return Ok(slot.take().map(|this| (this.done, this.place)));
         };
         let totals = read.turn(&mut { TURN_STEPS }, &mut |found| {
@@ -164,11 +166,11 @@ impl Measuring {
             bytes += entry_len(&kv, value_len);
             Ok(1)
         })?;
-        this.place.set_order_bytes(this.ordered + read.held_bytes())?;
+        this.place.set_order_bytes(this.sorted_bytes + read.held_bytes())?;
         match totals {
-            None => this.now = Some((read, bytes)),
+            None => this.current = Some((read, bytes)),
             Some(totals) => {
-                this.ordered += read.held_bytes();
+                this.sorted_bytes += read.held_bytes();
                 read.rewind();
                 this.done.push(Measured { read, totals, bytes });
             }
@@ -177,21 +179,21 @@ impl Measuring {
     }
 }
 
-/// Puts short answers together whose reading takes long.
+/// Collects the results of ranges that are small but slow to read, one time slice at a time.
 struct Collecting {
-    left: std::vec::IntoIter<Measured>,
-    now: Option<(RangeRead, Vec<KeyValue>)>,
+    remaining: std::vec::IntoIter<Measured>,
+    current: Option<(RangeRead, Vec<KeyValue>)>,
     replies: Vec<RangeReply>,
 }
 
 impl Collecting {
     fn turn(&mut self) -> Result<Option<Vec<RangeReply>>, StorageError> {
-        let next = || self.left.next().map(|range| (range.read, Vec::new()));
-        let Some((mut read, mut kvs)) = self.now.take().or_else(next) else {
+        let next = || self.remaining.next().map(|range| (range.read, Vec::new()));
+        let Some((mut read, mut kvs)) = self.current.take().or_else(next) else {
             return Ok(Some(std::mem::take(&mut self.replies)));
         };
         match collect(&mut read, &mut { TURN_STEPS }, &mut kvs)? {
-            None => self.now = Some((read, kvs)),
+            None => self.current = Some((read, kvs)),
             Some(totals) => self.replies.push(reply(kvs, totals)),
         }
         Ok(None)

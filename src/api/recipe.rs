@@ -1,11 +1,14 @@
-//! What the Lock and Election services are made of: keys under a prefix, each attached to its
-//! owner's lease, of which the oldest owns.
+//! Building blocks of the Lock and Election services. Each contender puts a key under a prefix and
+//! attaches it to a lease, and the oldest key wins.
 //!
-//! These services are clients that live in the server: they use the node as any client's request
-//! would, with the caller's permissions. The keys are the ones that etcd's client library makes
-//! (`<name>/<lease in hex>`), so that locks taken through the service and through the library
-//! meet. etcd runs them behind a client of its own, which loses the codes of errors: they arrive
-//! as Unknown, with the text. (`unknown` does that; `?` alone on an `ApiError` keeps its code.)
+//! These services are clients that run inside the server: they call the node as a client's request
+//! would, with the caller's permissions. They use the same keys as etcd's client library
+//! (`<name>/<lease in hex>`), so locks taken through the service and through the library exclude
+//! each other.
+//!
+//! etcd runs these services through an internal client that loses error codes, so errors arrive as
+//! `Unknown` with their text. `unknown` reproduces that, whereas a plain `?` on an `ApiError` keeps
+//! its code.
 
 use super::errors::row;
 use super::header::{header, unexpected};
@@ -26,17 +29,18 @@ use crate::types::{ApiError, Command, KeyRange, LeaseId};
 use bytes::Bytes;
 use tonic::Status;
 
-/// The lease of a session whose client brought none.
+/// TTL of the lease that is granted when the client supplies none.
 const SESSION_TTL_SECONDS: i64 = 60;
-/// Operations of the longest txn here: the operator's bound is for clients.
+/// Number of operations in the largest transaction built here. It is allowed even if the configured
+/// limit, which is meant for clients, is lower.
 const OPS_MAX: usize = 2;
 
-/// A refusal as it comes out of the client that etcd has inside.
+/// Converts an error as etcd's internal client does: the code is `Unknown`, and the text is kept.
 pub fn unknown(error: ApiError) -> Status {
     Status::unknown(row(&error).1)
 }
 
-/// One caller's use of the keyspace.
+/// An in-process client of the keyspace that acts with one caller's permissions.
 #[derive(Clone)]
 pub struct Recipe {
     pub node: NodeHandle,
@@ -52,39 +56,41 @@ impl Recipe {
         self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
     }
 
-    /// Runs a txn of the lease given, or of a new one, which nobody keeps alive but the client. A
-    /// lease is granted only to whom its txn is permitted, and ends with it where it is refused.
-    pub async fn enter(
+    /// Runs the transaction that `txn` builds for `lease`. If `lease` is 0, a new lease is granted,
+    /// which only the client keeps alive. It is granted only if the caller may run the transaction,
+    /// and revoked if the transaction returns an error.
+    pub async fn txn_with_lease(
         &self,
         lease: i64,
         txn: impl Fn(LeaseId) -> TxnRequest,
-    ) -> Result<Entered, Status> {
+    ) -> Result<LeaseTxn, Status> {
         if lease != 0 {
             let lease = LeaseId(lease);
             let (reply, revision) = self.txn(txn(lease)).await?;
-            return Ok(Entered { lease, reply, revision, made: None });
+            return Ok(LeaseTxn { lease, reply, revision, new_lease: None });
         }
         let id = LeaseId(self.node.random_id());
         let txn = txn(id);
-        let view = self.fresh().await?;
+        let view = self.linearizable_view().await?;
         let permitted = view.permits_txn(self.caller.as_ref(), &txn);
         permitted.map_err(|error| unknown(self.node.read_failed(error)))?;
-        // From before the grant on: the client may go while it is under way.
+        // Create the guard before the grant, because the client may disconnect while the grant is
+        // in flight.
         let revoke = Command::LeaseRevoke { ids: vec![id], leader: None };
-        let made = Undo::new(self, revoke);
+        let new_lease = Undo::new(self, revoke);
         self.propose(Command::LeaseGrant { id, ttl_seconds: SESSION_TTL_SECONDS }).await?;
         let (reply, revision) = self.txn(txn).await?;
-        Ok(Entered { lease: id, reply, revision, made: Some(made) })
+        Ok(LeaseTxn { lease: id, reply, revision, new_lease: Some(new_lease) })
     }
 
     pub async fn txn(&self, txn: TxnRequest) -> Result<(TxnReply, i64), Status> {
-        // A client's leader key may be anything, nothing included.
+        // The leader key comes from the client, so it may be invalid or empty.
         mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
         let done = self.propose(Command::Txn(txn)).await?;
         let Reply::Txn(mut reply) = done.reply else { unexpected(&done.reply) };
         let late = done.late.into_iter().map(LateRange::read).collect::<Result<_, _>>();
         let late = late.map_err(unknown)?;
-        reply.fill(&mut reading::short(&self.node, late).await?.into_iter());
+        reply.fill(&mut reading::small_ranges(&self.node, late).await?.into_iter());
         Ok((reply, done.revision))
     }
 
@@ -92,28 +98,30 @@ impl Recipe {
         Ok(self.propose(delete(key)).await?.revision)
     }
 
-    async fn fresh(&self) -> Result<KeyspaceView, Status> {
+    async fn linearizable_view(&self) -> Result<KeyspaceView, Status> {
         self.node.read_barrier().await.map_err(unknown)?;
         Ok(self.node.view())
     }
 
-    /// A linearizable read.
+    /// Runs a linearizable read, and returns the reply and its revision.
     pub async fn range(&self, request: RangeRequest) -> Result<(RangeReply, i64), Status> {
-        let view = self.fresh().await?;
+        let view = self.linearizable_view().await?;
         view.auth().check_read(self.caller.as_ref(), &request).map_err(unknown)?;
         let revision = view.revision();
         let read = view.read(request).map_err(unknown)?;
-        let reply = reading::short(&self.node, vec![read]).await?.pop();
+        let reply = reading::small_ranges(&self.node, vec![read]).await?.pop();
         Ok((reply.expect("an answer for each range"), revision))
     }
 
-    /// The owner: the oldest key below the prefix, and the revision of the look.
+    /// Returns the oldest key under `prefix`, which is the current owner, and the revision of the
+    /// read.
     pub async fn owner(&self, prefix: &KeyRange) -> Result<(Option<KeyValue>, i64), Status> {
         let (reply, revision) = self.range(first_created(prefix)).await?;
         Ok((reply.kvs.into_iter().next(), revision))
     }
 
-    /// Waits until no key below the prefix is left that was created at `revision` or before.
+    /// Waits until every key under `prefix` that was created at or before `revision` has been
+    /// deleted.
     pub async fn wait_for_older(&self, prefix: &KeyRange, revision: i64) -> Result<(), Status> {
         loop {
             let request = RangeRequest {
@@ -124,10 +132,10 @@ impl Recipe {
                 max_create_revision: revision,
                 ..RangeRequest::default()
             };
-            let (reply, looked_at) = self.range(request).await?;
+            let (reply, read_revision) = self.range(request).await?;
             let Some(last) = reply.kvs.into_iter().next() else { return Ok(()) };
-            let mut watched = self.watch(KeyRange::single(last.key), looked_at)?;
-            while let Some(events) = watched.next().await? {
+            let mut range_watch = self.watch(KeyRange::single(last.key), read_revision)?;
+            while let Some(events) = range_watch.next().await? {
                 if events.iter().any(|event| event.kind == EventKind::Delete) {
                     break;
                 }
@@ -135,72 +143,74 @@ impl Recipe {
         }
     }
 
-    /// The events of a range from `start` on.
-    pub fn watch(&self, range: KeyRange, start: i64) -> Result<Watched, Status> {
+    /// Watches `range` from revision `start`.
+    pub fn watch(&self, range: KeyRange, start: i64) -> Result<RangeWatch, Status> {
         let auth = self.node.auth();
         auth.check_range(self.caller.as_ref(), Need::Read, &range).map_err(unknown)?;
         self.node.check_watchers()?;
         let stream = self.node.open_watch().map_err(unknown)?;
         stream.create(CreateRequest { range, start_revision: start, ..CreateRequest::default() });
-        Ok(Watched { stream })
+        Ok(RangeWatch { stream })
     }
 }
 
-/// What a txn in a session came to.
-pub struct Entered {
+/// The result of `Recipe::txn_with_lease`.
+pub struct LeaseTxn {
     pub lease: LeaseId,
     pub reply: TxnReply,
     pub revision: i64,
-    /// The lease, if it is new: kept once the caller has what it asked for.
-    pub made: Option<Undo>,
+    /// A guard that revokes the lease, if the lease is new. Call `Undo::keep` once the request has
+    /// succeeded.
+    pub new_lease: Option<Undo>,
 }
 
-/// Something made on the way to an answer: undone when there is none, the client's going away
-/// included.
+/// A guard that undoes an intermediate step if the request fails or the client disconnects.
 pub struct Undo {
     recipe: Recipe,
-    how: Option<Command>,
+    undo: Option<Command>,
 }
 
 impl Undo {
-    fn new(recipe: &Recipe, how: Command) -> Undo {
-        Undo { recipe: recipe.clone(), how: Some(how) }
+    fn new(recipe: &Recipe, undo: Command) -> Undo {
+        Undo { recipe: recipe.clone(), undo: Some(undo) }
     }
-    /// A key that waits for its turn.
+    /// Returns a guard that deletes the key of a waiting contender.
     pub fn put(recipe: &Recipe, key: Bytes) -> Undo {
         Undo::new(recipe, delete(key))
     }
-    /// It stays.
+    /// Disarms the guard, so that the step is not undone.
     pub fn keep(mut self) {
-        self.how = None;
+        self.undo = None;
     }
 }
 
 impl Drop for Undo {
     fn drop(&mut self) {
-        // The client of a keyspace that moves away asks again elsewhere, and must not lose what it finds there.
-        if let Some(how) = self.how.take().filter(|_| !self.recipe.node.is_closed()) {
-            // Nobody waits for it.
+        // Skip the undo if the keyspace was closed here, for example because it moved. The client
+        // retries on another member, and must not lose its key there.
+        if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
+            // Nothing waits for the result.
             let Recipe { node, caller } = &self.recipe;
-            node.propose_and_forget(caller.clone(), how);
+            node.propose_and_forget(caller.clone(), undo);
         }
     }
 }
 
-/// One watched range.
-pub struct Watched {
+/// A watch on one key range.
+pub struct RangeWatch {
     stream: WatchStream,
 }
 
-impl Watched {
-    /// The next events; `None` when what comes next was compacted meanwhile: look again.
+impl RangeWatch {
+    /// Returns the next events, or `None` if they were compacted, in which case the caller must
+    /// read again.
     pub async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
         loop {
-            let Some(said) = self.stream.next().await else {
+            let Some(outputs) = self.stream.next().await else {
                 return Err(unknown(ApiError::Stopped));
             };
             let mut events = Vec::new();
-            for out in said {
+            for out in outputs {
                 match out {
                     WatchOut::Events { batches, .. } => {
                         events.extend(batches.iter().flat_map(|batch| batch.iter().cloned()));
@@ -221,13 +231,14 @@ fn delete(key: Bytes) -> Command {
     Command::DeleteRange(crate::types::command::DeleteRangeRequest { range, prev_kv: false })
 }
 
-/// What the keys of `name` have in common.
-pub fn below(name: &[u8]) -> KeyRange {
-    // '0' comes after '/'.
+/// Returns the range of all keys with the prefix `name/`.
+pub fn prefix_range(name: &[u8]) -> KeyRange {
+    // '0' is the byte after '/'.
     KeyRange::new([name, b"/"].concat(), [name, b"0"].concat())
 }
 
-/// The key of a lease, as Go prints the number in base 16.
+/// Returns the key for `lease` under `prefix`. The lease ID is in signed hexadecimal, as Go formats
+/// it.
 pub fn key_of(prefix: &KeyRange, lease: LeaseId) -> Bytes {
     let sign = if lease.0 < 0 { "-" } else { "" };
     let number = format!("{sign}{:x}", lease.0.unsigned_abs());
@@ -244,7 +255,8 @@ pub fn first_created(prefix: &KeyRange) -> RangeRequest {
     }
 }
 
-/// Whether a key was created at `revision` (0: does not exist).
+/// Returns a compare that succeeds if `key` was created at `revision`, or, for revision 0, does not
+/// exist.
 pub fn created_at(key: Bytes, revision: i64) -> Compare {
     Compare {
         range: KeyRange::single(key),
@@ -267,7 +279,7 @@ mod tests {
 
     #[test]
     fn keys_are_those_of_the_client_library() {
-        let prefix = below(b"my");
+        let prefix = prefix_range(b"my");
         assert_eq!(prefix, KeyRange::new(&b"my/"[..], &b"my0"[..]));
         assert_eq!(key_of(&prefix, LeaseId(0x694d_7e1c)), "my/694d7e1c");
         assert_eq!(key_of(&prefix, LeaseId(-255)), "my/-ff");

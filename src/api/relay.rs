@@ -1,13 +1,14 @@
-//! Requests for a keyspace that lives on other members go on to one of them as they are, by HTTP/2 in a tunnel between
-//! the peers' ports; so every member answers for every keyspace.
+//! Forwards requests for a keyspace that is hosted on other members, so that every member can serve
+//! every keyspace. Requests are passed on unchanged, over HTTP/2 in a tunnel between the peer
+//! ports.
 //!
-//! Who may do what is decided there. How the client came in (its keyspace, its certificate, the kind of port) is
-//! written over any headers of those names, which are read at the end of a tunnel and nowhere else. Nothing is sent
-//! twice.
+//! The receiving member checks permissions. Headers describe the client's original connection: its
+//! keyspace, its certificate and the kind of port. They overwrite any client headers with the same
+//! names, and are trusted only on a tunnel. A forwarded request is never retried.
 
 use super::caller::CertificateName;
 use super::front::refusal;
-use super::intake::Begun;
+use super::intake::InFlight;
 use super::server::{Serves, Via};
 use crate::node::NodeHandle;
 use crate::transport::Tunnel;
@@ -28,11 +29,12 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Endpoint;
 
-/// All that HTTP/2 allows, and little for each stream: a client that does not read holds up nobody else.
+/// The largest connection window that HTTP/2 allows. Together with the small stream window, it
+/// keeps a client that does not read from blocking the others in the tunnel.
 pub const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-/// A silent member is asked after this, and given up after as long again.
-const SILENCE: Duration = Duration::from_secs(3);
+/// How long a tunnel may be idle before it is pinged, and how long the ping may go unanswered.
+const PING_INTERVAL: Duration = Duration::from_secs(3);
 
 const KEYSPACE: &str = "quorate-via-keyspace";
 const CERTIFICATE: &str = "quorate-via-certificate";
@@ -40,10 +42,10 @@ const PORT: &str = "quorate-via-port";
 const PORTS: [Serves; 5] =
     [Serves::Everything, Serves::Grpc, Serves::Http, Serves::Status, Serves::Strangers];
 
-/// Takes requests to one member, and brings the answers.
+/// A channel that sends requests to one member and returns its responses.
 #[derive(Clone)]
-pub struct Way(Arc<dyn Fn(Request<Body>) -> Passing + Send + Sync>);
-type Passing = BoxFuture<Response<Body>, Status>;
+pub struct Way(Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>);
+type ResponseFuture = BoxFuture<Response<Body>, Status>;
 
 impl Way {
     pub fn by<S, B>(service: S) -> Way
@@ -58,46 +60,48 @@ impl Way {
         Way(Arc::new(move |request| {
             let mut service = service.clone();
             Box::pin(async move {
-                poll_fn(|cx| service.poll_ready(cx)).await.map_err(|_| unreached())?;
-                Ok(service.call(request).await.map_err(|_| unreached())?.map(Body::new))
+                poll_fn(|cx| service.poll_ready(cx)).await.map_err(|_| unreachable_status())?;
+                Ok(service.call(request).await.map_err(|_| unreachable_status())?.map(Body::new))
             })
         }))
     }
 
-    /// The tunnel is opened when it is needed, and again after it has ended.
+    /// Creates a channel through a tunnel to `member`. The tunnel is opened on first use, and
+    /// reopened after it closes.
     fn by_tunnel(node: &NodeHandle, member: NodeId) -> Way {
         let endpoint = Endpoint::from_static("http://member")
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .http2_keep_alive_interval(SILENCE)
-            .keep_alive_timeout(SILENCE)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_INTERVAL)
             .keep_alive_while_idle(true)
-            // No refusal that quotes a request, and no number of cancelled ones, may end it for all.
+            // Neither an error that quotes a large request nor many cancelled requests may close
+            // the tunnel, which all clients share.
             .http2_max_header_list_size(u32::MAX / 8)
             .http2_max_local_error_reset_streams(None);
-        Way::by(endpoint.connect_with_connector_lazy(Opener { node: node.clone(), member }))
+        Way::by(endpoint.connect_with_connector_lazy(TunnelConnector { node: node.clone(), member }))
     }
 }
 
 impl Service<Request<Body>> for Way {
     type Response = Response<Body>;
     type Error = Status;
-    type Future = Passing;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
     }
-    fn call(&mut self, request: Request<Body>) -> Passing {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         self.0(request)
     }
 }
 
-type Opens = dyn Fn(&NodeHandle, NodeId) -> Way + Send + Sync;
+type OpenChannel = dyn Fn(&NodeHandle, NodeId) -> Way + Send + Sync;
 
-/// One serving thread's ways to the other members.
+/// One client thread's channels to the other members.
 pub struct Relay {
-    ways: Mutex<BTreeMap<NodeId, Way>>,
-    open: Box<Opens>,
+    channels: Mutex<BTreeMap<NodeId, Way>>,
+    open: Box<OpenChannel>,
 }
 
 impl Default for Relay {
@@ -107,23 +111,24 @@ impl Default for Relay {
 }
 
 impl Relay {
-    /// The simulator has no HTTP/2, and opens ways of its own.
-    pub fn new(open: Box<Opens>) -> Relay {
-        Relay { ways: Mutex::default(), open }
+    /// Creates a relay that opens its channels with `open`. The simulator supplies its own, because
+    /// it has no HTTP/2.
+    pub fn new(open: Box<OpenChannel>) -> Relay {
+        Relay { channels: Mutex::default(), open }
     }
 
     pub fn to(&self, node: &NodeHandle, member: NodeId) -> Way {
-        let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
-        ways.entry(member).or_insert_with(|| (self.open)(node, member)).clone()
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        channels.entry(member).or_insert_with(|| (self.open)(node, member)).clone()
     }
 }
 
-struct Opener {
+struct TunnelConnector {
     node: NodeHandle,
     member: NodeId,
 }
 
-impl Service<Uri> for Opener {
+impl Service<Uri> for TunnelConnector {
     type Response = TokioIo<Tunnel>;
     type Error = Status;
     type Future = Ready<Result<Self::Response, Status>>;
@@ -132,14 +137,15 @@ impl Service<Uri> for Opener {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, _: Uri) -> Self::Future {
-        ready(self.node.tunnel_to(self.member).map(TokioIo::new).ok_or_else(unreached))
+        ready(self.node.tunnel_to(self.member).map(TokioIo::new).ok_or_else(unreachable_status))
     }
 }
 
-fn unreached() -> Status {
+fn unreachable_status() -> Status {
     ApiError::KeyspaceElsewhere.into()
 }
 
+/// Writes the headers that describe the client's original connection to the receiving member.
 pub fn tell_way(headers: &mut HeaderMap, keyspace: &str, via: &Via) {
     let text =
         |text: &str| HeaderValue::try_from(BASE64_STANDARD.encode(text)).expect("it is ASCII");
@@ -151,28 +157,31 @@ pub fn tell_way(headers: &mut HeaderMap, keyspace: &str, via: &Via) {
         None => headers.remove(CERTIFICATE),
     };
     headers.remove(http::header::HOST);
-    // Whatever it names would be left out on the way.
+    // HTTP/2 would strip any header that `Connection` lists.
     headers.remove(http::header::CONNECTION);
 }
 
-/// How a request came to the member at the other end of the `tunnel`.
+/// Reconstructs the client's original connection from the headers of a request that arrived through
+/// `tunnel`.
 pub fn told_way(headers: &HeaderMap, tunnel: &Via) -> Via {
     let text = |name| String::from_utf8(BASE64_STANDARD.decode(headers.get(name)?).ok()?).ok();
     let port = text(PORT).and_then(|port| PORTS.get(port.parse::<usize>().ok()?));
     Via {
         serves: port.copied().unwrap_or(Serves::Strangers),
-        // Its host name has been looked at.
+        // The forwarding member has already checked the host whitelist.
         is_secure: true,
         certificate: text(CERTIFICATE).map(CertificateName),
-        // Never the default one for want of a name.
+        // A missing header must not select the default keyspace.
         keyspace: Some(text(KEYSPACE).unwrap_or_default()),
-        // It has been counted against its own connection, and is not to be against its neighbours in the tunnel.
+        // The forwarding member counted the request against the client's connection. It must not
+        // count against the other clients of the tunnel.
         load: Default::default(),
         ..tunnel.clone()
     }
 }
 
-/// Whether a request says that it was relayed. A client that says so is only served less.
+/// Returns whether a request has the headers of a forwarded request. A client that forges them only
+/// gets less: its request is answered from this member alone.
 pub fn is_told(headers: &HeaderMap) -> bool {
     headers.contains_key(KEYSPACE)
 }
@@ -181,25 +190,26 @@ pub async fn pass(
     mut to: Way,
     request: Request<Body>,
     is_grpc: bool,
-    begun: Begun,
+    in_flight: InFlight,
 ) -> Response<Body> {
-    // Anything else has no path, and cannot be said in HTTP/2.
-    let is_sound =
+    // Other requests have no path, so they cannot be expressed in HTTP/2.
+    let has_path =
         request.method() != http::Method::CONNECT && request.uri().path().starts_with('/');
-    if is_sound && let Ok(answer) = to.call(request).await {
-        return answer.map(|body| Body::new(Passed { body, is_grpc, _begun: begun }));
+    if has_path && let Ok(response) = to.call(request).await {
+        return response.map(|body| Body::new(ForwardedBody { body, is_grpc, _in_flight: in_flight }));
     }
-    refusal(is_grpc, &unreached())
+    refusal(is_grpc, &unreachable_status())
 }
 
-/// An answer on its way back. If the tunnel breaks it ends as one after which clients ask again.
-struct Passed {
+/// The body of a forwarded response. If the tunnel breaks, a gRPC response ends with a status that
+/// makes clients retry.
+struct ForwardedBody {
     body: Body,
     is_grpc: bool,
-    _begun: Begun,
+    _in_flight: InFlight,
 }
 
-impl http_body::Body for Passed {
+impl http_body::Body for ForwardedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -211,7 +221,7 @@ impl http_body::Body for Passed {
             Some(Err(_)) if self.is_grpc => {
                 self.body = Body::empty();
                 let mut trailers = HeaderMap::new();
-                Some(unreached().add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
+                Some(unreachable_status().add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
             }
             frame => frame,
         })

@@ -1,7 +1,7 @@
-//! Every RPC of the surface, and what is counted of each.
+//! The table of all RPCs, and their counters.
 //!
-//! Counters come in shards, one per serving thread, so that threads share no cache line on the
-//! hot path; whoever reads sums over the shards.
+//! The counters are sharded by client thread, so that threads share no cache line on the hot path.
+//! Readers sum over the shards.
 
 use super::checks::Checks;
 use super::timing::Timing;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tonic::Code;
 use tonic::codegen::http::HeaderValue;
 
-/// How messages flow; the names are grpc-prometheus' labels.
+/// Whether an RPC is unary or streaming. The names follow grpc-prometheus' labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Unary,
@@ -29,42 +29,45 @@ impl Kind {
     }
 }
 
-/// Who may call an RPC once users count. Every row of the table says it: none is open because
-/// somebody forgot.
+/// The access level that an RPC requires while auth is enabled. Every row of `RPCS` must state one,
+/// so no RPC is open by omission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Anybody.
+    /// No authentication is required.
     Open,
-    /// Any user.
+    /// Any authenticated user.
     Known,
     /// Users with the root role.
     Admin,
-    /// The same, by all that was acknowledged before: for what goes through the log and is not
-    /// checked again there.
+    /// Users with the root role, checked after a read barrier. This is for commands that go through
+    /// the Raft log and are not checked again on apply.
     AdminNow,
-    /// It depends on what is asked for: the service checks, or apply does.
+    /// The permission depends on the request, and is checked by the service or on apply.
     ByRequest,
 }
 
 #[derive(Debug)]
 pub struct Rpc {
-    /// `/package.Service/Method`, as requests spell it.
+    /// The request path, `/package.Service/Method`.
     pub path: &'static str,
     pub kind: Kind,
-    /// Whether a learner may answer it. Range is decided by the request (serializable only).
+    /// Whether a learner may serve the RPC. A learner serves Range only if the request is
+    /// serializable.
     pub on_learner: bool,
     pub access: Access,
-    /// About the cluster and its members: only in the default keyspace.
+    /// Whether the RPC is cluster-wide, and so available only in the default keyspace.
     pub of_cluster: bool,
 }
 
 impl Rpc {
-    /// Whether it counts against a keyspace's rates. Not what strangers may call, and no stream both ways: who
-    /// lists too much should not lose its leases for it, and `watch` paces its events itself.
+    /// Returns whether the RPC counts against the keyspace's rate limits. RPCs that need no
+    /// authentication are exempt. So are bidirectional streams: a client should not lose its leases
+    /// because it reads too much, and `watch` rate-limits its events itself.
     pub fn is_paced(&self) -> bool {
         self.access != Access::Open && self.kind != Kind::BidiStream
     }
-    /// Whether the answer depends on the applied state. Only gRPC's liveness check does not.
+    /// Returns whether the response depends on the applied state, which is true of all RPCs except
+    /// the gRPC health service.
     pub fn needs_state(&self) -> bool {
         self.service() != "grpc.health.v1.Health"
     }
@@ -90,7 +93,7 @@ const fn cluster(access: Access, path: &'static str) -> Rpc {
     Rpc { of_cluster: true, ..unary(access, path) }
 }
 
-/// The busy ones first: `find` searches from the front.
+/// All RPCs. The most frequent come first, because `find` searches linearly.
 pub static RPCS: &[Rpc] = &[
     unary(Access::ByRequest, "/etcdserverpb.KV/Put"),
     learner(Access::ByRequest, "/etcdserverpb.KV/Range", Kind::Unary),
@@ -157,17 +160,17 @@ pub static RPCS: &[Rpc] = &[
     cluster(Access::AdminNow, "/quorate.Upgrade/Finalize"),
 ];
 
-/// The watch stream, whose messages its service counts.
+/// Index in `RPCS` of the Watch stream, whose service counts the messages itself.
 pub const WATCH: usize = 6;
-/// The keep-alive stream, whose messages its service counts.
+/// Index in `RPCS` of the LeaseKeepAlive stream, whose service counts the messages itself.
 pub const KEEP_ALIVE: usize = 7;
 
-/// Where a request's path is in `RPCS`.
+/// Returns the index in `RPCS` of a request path.
 pub fn find(path: &str) -> Option<usize> {
     RPCS.iter().position(|rpc| rpc.path == path)
 }
 
-/// Why `find` found nothing, in grpc-go's words.
+/// Returns grpc-go's error message for a path that is not in `RPCS`.
 pub fn unknown(path: &str) -> String {
     match split(path) {
         Some((service, method)) if RPCS.iter().any(|rpc| rpc.service() == service) => {
@@ -182,10 +185,10 @@ fn split(path: &str) -> Option<(&str, &str)> {
     path.strip_prefix('/')?.rsplit_once('/')
 }
 
-/// Codes run from OK (0) to Unauthenticated (16).
+/// Number of gRPC status codes, from OK (0) to Unauthenticated (16).
 pub const CODES: usize = 17;
 
-/// The protocol's names of the codes, which label `grpc_server_handled_total`.
+/// The names of the gRPC status codes, used as labels of `grpc_server_handled_total`.
 pub const CODE_NAMES: [&str; CODES] = [
     "OK",
     "Canceled",
@@ -206,7 +209,7 @@ pub const CODE_NAMES: [&str; CODES] = [
     "Unauthenticated",
 ];
 
-/// What one thread has seen of one RPC.
+/// One thread's counters for one RPC.
 #[derive(Debug, Default)]
 pub struct RpcCounts {
     pub started: AtomicU64,
@@ -215,36 +218,37 @@ pub struct RpcCounts {
     pub handled: [AtomicU64; CODES],
 }
 
-/// What one serving thread counts. Only that thread writes, so `Relaxed` loses nothing.
+/// One client thread's counters. Only that thread writes them, so `Relaxed` ordering is sufficient.
 #[derive(Debug, Default)]
 pub struct Counters {
     pub rpcs: Vec<RpcCounts>,
     pub bytes_received: AtomicU64,
     pub bytes_sent: AtomicU64,
-    /// Of answers that their clients have not taken yet; what is small is not counted.
+    /// Response bytes that clients have not read yet. Small frames are not counted.
     pub bytes_unsent: AtomicU64,
-    /// Requests under way, and what has come of messages that are not whole yet.
+    /// Number of in-flight requests.
     pub requests_open: AtomicU64,
     pub bytes_unfinished: AtomicU64,
-    /// Replaces the default limit on `bytes_unsent` and on `bytes_unfinished`.
+    /// Overrides the default limit on `bytes_unsent` and on `bytes_unfinished`.
     buffer_bytes_max: OnceLock<u64>,
-    /// Requests by the version that clients say they speak: unary ones, then streams.
+    /// Request counts by client API version: first for unary RPCs, then for streams.
     versions: Mutex<[BTreeMap<String, u64>; 2]>,
-    /// Set where RPCs are timed (`--metrics=extensive`).
+    /// Latency histograms, present only with `--metrics=extensive`.
     timing: OnceLock<Timing>,
-    /// One for all shards: nobody checks often.
+    /// Health check counters. All shards share them, because health checks are infrequent.
     pub checks: Arc<Checks>,
 }
 
-/// The version of a client that does not say.
+/// The version label for a client that sends no usable version.
 const VERSION_UNKNOWN: &str = "unknown";
-/// Versions that are told apart: what clients say is theirs to choose, and is kept.
+/// Maximum number of distinct client versions that are counted. Clients choose the value, and
+/// entries are never removed.
 const VERSIONS_MAX: usize = 32;
-/// `3.10.100` and some.
+/// Maximum length of a client version: enough for `3.10.100`, with some to spare.
 const VERSION_BYTES_MAX: usize = 16;
 
 impl Counters {
-    /// One shard for each serving thread.
+    /// Creates one shard per client thread.
     pub fn shards(threads: usize) -> Arc<[Arc<Counters>]> {
         let checks = Arc::new(Checks::default());
         let shard = || {
@@ -254,7 +258,8 @@ impl Counters {
         (0..threads).map(|_| shard()).collect()
     }
 
-    /// Sets this thread's limit on unsent answers and on unfinished requests. Only the first call counts.
+    /// Sets this thread's limit on unsent response bytes and on partially received request bytes.
+    /// Only the first call has an effect.
     pub fn limit_buffers(&self, bytes: usize) {
         self.buffer_bytes_max.get_or_init(|| bytes as u64);
     }
@@ -263,7 +268,7 @@ impl Counters {
         self.buffer_bytes_max.get().copied().unwrap_or(default)
     }
 
-    /// From now on RPCs are timed.
+    /// Enables the RPC latency histograms.
     pub fn time(&self) {
         self.timing.get_or_init(Timing::default);
     }
@@ -277,7 +282,7 @@ impl Counters {
             add(&self.rpcs[rpc].received, 1);
         }
     }
-    /// A request, and the version its client says it speaks.
+    /// Counts a request under the API version that its client reports.
     pub fn client(&self, rpc: usize, version: Option<&HeaderValue>) {
         let version = version.and_then(|version| version.to_str().ok());
         let version = version.filter(|version| version.len() <= VERSION_BYTES_MAX);
@@ -292,7 +297,7 @@ impl Counters {
             None => drop(versions.insert(version.to_string(), 1)),
         }
     }
-    /// How many requests came by the client's version: unary ones, then streams.
+    /// Returns the request counts by client API version: first for unary RPCs, then for streams.
     pub fn versions(&self) -> MutexGuard<'_, [BTreeMap<String, u64>; 2]> {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -310,7 +315,7 @@ impl Counters {
     }
 }
 
-/// Adds without ordering anything else.
+/// Adds `n` to a counter with relaxed ordering.
 pub fn add(counter: &AtomicU64, n: u64) {
     counter.fetch_add(n, Ordering::Relaxed);
 }
@@ -324,7 +329,7 @@ mod tests {
     fn every_method_of_the_protocol_is_listed_once() {
         let listed: BTreeSet<&str> = RPCS.iter().map(|rpc| rpc.path).collect();
         assert_eq!(listed.len(), RPCS.len());
-        // The service definitions, read as text: `rpc Name(` below `service Service {`.
+        // Parse the service definitions as text: lines with `rpc Name(` below `service Service {`.
         let mut declared = BTreeSet::new();
         for text in [
             include_str!("../../proto/rpc.proto"),

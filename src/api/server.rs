@@ -1,13 +1,13 @@
-//! The listener, and the threads that serve clients. The one file of `api` that names tokio's
-//! sockets and starts anything.
+//! The client listeners and the threads that serve client connections. This is the only file in
+//! `api` that uses tokio's sockets or starts threads.
 //!
-//! gRPC and plain HTTP/1.1 share each port, with certificates or without; the first bytes of a
-//! connection tell which it is. Connections are accepted on the first serving thread and handed to the one
-//! with the fewest: each thread runs a runtime of its own, so a connection's requests never
-//! change threads and wake nobody else's. (Measured: 1.5 to 1.9 times the requests per second of
-//! one runtime that steals work, for half the CPU.)
+//! gRPC and HTTP/1.1 share each port, with or without TLS; the first bytes of a connection identify
+//! the protocol. The first client thread accepts connections and assigns each to the thread with
+//! the fewest. Every thread has its own single-threaded runtime, so a connection's requests never
+//! change threads or wake another thread. Compared with one work-stealing runtime, this was
+//! measured at 1.5 to 1.9 times the requests per second for half the CPU.
 //!
-//! It knows nothing of what is asked: an `Answer` does.
+//! The server does not interpret requests. It passes them to an implementation of `Answer`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -15,9 +15,9 @@
     reason = "the listener is an edge: real sockets and threads are what it is for"
 )]
 
-use super::authority::{Mended, Originals};
+use super::authority::{AuthorityRewriter, OriginalAuthorities};
 use super::caller::CertificateName;
-use super::intake::Load;
+use super::intake::ConnectionLoad;
 use super::relay;
 use super::rpcs::{Counters, add};
 use crate::io::biased_select;
@@ -45,79 +45,82 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::codegen::{Body, Service, StdError, http};
 
-/// What the server asks for each request. Cloned for each, so a clone must be cheap.
+/// Handles the requests of one client thread. The server clones the handler for each request, so
+/// cloning must be cheap.
 pub trait Answer: Clone + Send + Sync + 'static {
     type Body: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static;
     type Future: Future<Output = http::Response<Self::Body>> + Send + Unpin + 'static;
 
-    /// `via` is how the request's connection came in.
+    /// Handles one request. `via` describes the connection that the request arrived on.
     fn answer<B>(&self, request: http::Request<B>, via: &Via) -> Self::Future
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
 
-    /// Where other members pass their clients' requests on. For whoever asks first.
+    /// Takes the receiver of inbound tunnels, through which other members forward client requests.
+    /// Returns `None` on later calls.
     fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         None
     }
 
-    /// What a serving thread has to do besides, for as long as it serves.
+    /// Returns background work that the client thread runs for as long as it serves.
     fn beside(&self) -> impl Future<Output = ()> + Send + 'static {
         std::future::ready(())
     }
 }
 
-/// What a port is there for.
+/// The kinds of request that a port serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Serves {
     #[default]
     Everything,
-    /// gRPC alone, where HTTP has ports of its own (`--listen-client-http-urls`).
+    /// Only gRPC, because HTTP has separate ports (`--listen-client-http-urls`).
     Grpc,
-    /// All but gRPC.
+    /// Everything except gRPC.
     Http,
-    /// Metrics and health (`--listen-metrics-urls`).
+    /// Only metrics and health checks (`--listen-metrics-urls`).
     Status,
-    /// What members' ports answer to those who are no members.
+    /// The requests that a peer port serves to callers that are not members.
     Strangers,
 }
 
-/// A URL to listen at. Two with the same address and another scheme share a port.
+/// A URL to listen on. Endpoints that differ only in their scheme share a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     pub url: Url,
     pub serves: Serves,
-    /// The port is this keyspace's alone.
+    /// The keyspace that the port is dedicated to, if any.
     pub keyspace: Option<String>,
 }
 
-/// A connection, as far as an answer may depend on it.
+/// The properties of a connection that can affect how its requests are handled.
 #[derive(Clone, Debug, Default)]
 pub struct Via {
     pub serves: Serves,
     pub is_secure: bool,
-    /// Of the certificate that was shown and verified.
+    /// Common name of the verified client certificate.
     pub certificate: Option<CertificateName>,
-    /// Whom the client wanted to reach, by its handshake.
+    /// Server name (SNI) from the TLS handshake.
     pub server_name: Option<String>,
-    /// What it has said as `:authority` that was none.
-    pub originals: Arc<Originals>,
-    /// Whose port it is, if it is one keyspace's alone.
+    /// Invalid `:authority` values that the client sent, as they were before being rewritten.
+    pub originals: Arc<OriginalAuthorities>,
+    /// The keyspace that the port is dedicated to, if any.
     pub keyspace: Option<String>,
-    /// It is another member's tunnel: each request says how it came there (`relay`).
+    /// Whether the connection is a tunnel from another member. If so, each request describes the
+    /// client's original connection in its headers (see `relay`).
     pub is_relayed: bool,
-    pub load: Arc<Load>,
+    pub load: Arc<ConnectionLoad>,
 }
 
-/// What all ports have in common.
+/// Options that apply to all client ports.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// For URLs with `https://` and `unixs://`.
+    /// TLS configuration for `https://` and `unixs://` URLs.
     pub secure: Option<Arc<Side>>,
     pub socket: SocketOptions,
-    /// Of one connection.
+    /// Maximum number of concurrent HTTP/2 streams per connection.
     pub streams_max: u32,
-    /// A silent HTTP/2 client is asked after this (`None`: never), and dropped when it stays silent
-    /// for so long.
+    /// How long an HTTP/2 connection may be idle before the server pings it (`None`: never). The
+    /// connection is closed if the ping is not answered within `keepalive_timeout`.
     pub keepalive_interval: Option<Duration>,
     pub keepalive_timeout: Duration,
 }
@@ -134,59 +137,61 @@ impl Default for ServerOptions {
     }
 }
 
-/// Accepted connections on their way to a thread; beyond it they wait in the kernel.
+/// Maximum number of accepted connections queued for one thread. Later connections wait in the
+/// kernel's backlog.
 const HANDOVER_MAX: usize = 256;
-/// For the first byte, and for a whole handshake with certificates. Long, because there are
-/// clients that connect well before they have something to ask (grpc-go's servers wait as long).
-const PATIENCE: Duration = Duration::from_secs(120);
-/// How long an HTTP/1.1 connection may wait for its next request. Clients' pools give up idle
-/// connections sooner, so they do not send a request just as the server closes.
+/// Timeout for a connection's first byte, and for the whole TLS handshake. It is long because some
+/// clients connect well before their first request. grpc-go's servers use the same value.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an HTTP/1.1 connection may wait for its next request. Client pools drop idle
+/// connections sooner, so they do not send a request just as the server closes the connection.
 const HTTP1_IDLE_MAX: Duration = Duration::from_secs(30 * 60);
-/// How long requests under way may take once the server is told to stop. Streams that never end
-/// by themselves are cut off then.
-const DRAIN: Duration = Duration::from_millis(500);
-/// A pause after a failed accept: out of file descriptors is the usual reason, and trying again
-/// at once would spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+/// How long in-flight requests may run after shutdown begins. Streams that are still open then are
+/// cut off.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay after a failed accept. The usual cause is running out of file descriptors, and an
+/// immediate retry would spin.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Flow-control credit of a whole connection. h2 ends a connection on which too many small
-/// frames wait unread, and counts them against half of this window.
+/// HTTP/2 flow-control window of a connection. h2 closes a connection that has too many small
+/// unread frames, and counts those frames against half of this window.
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-/// Flow-control credit of one stream: the largest request fits without a round trip.
+/// HTTP/2 flow-control window of a stream. The largest request fits without a round trip.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Answer bytes that h2 holds for one stream before it stops asking for more: what an answer costs
-/// that nobody reads.
+/// Response bytes that h2 buffers for one stream before it stops polling the body. This is the
+/// memory cost of a response that the client does not read.
 const STREAM_SEND_BYTES: usize = 256 << 10;
-/// What a connection may read and write before those beside it get their turn. Headers of a request
-/// are a few bytes once they have been sent before: this many are some hundred requests.
-const TURN_BYTES: usize = 16 << 10;
-/// Written bytes that wait for more or for the flush: the head of a frame, and the first KiB of what it
-/// carries, which HTTP/2 writes ahead of the rest.
-const HELD_BYTES_MAX: usize = 2 << 10;
-/// Cancelled requests that a client may leave behind before it is taken for an attacker; the
-/// default of 20 hits clients that cancel a lot.
+/// Bytes that a connection may read and write before it yields to the other connections of its
+/// thread. HPACK shrinks repeated request headers to a few bytes, so this covers a few hundred
+/// requests.
+const YIELD_BYTES: usize = 16 << 10;
+/// Maximum number of written bytes that are buffered until the next write or flush. It fits a frame
+/// header and the first KiB of the payload, which h2 writes ahead of the rest.
+const WRITE_BUFFER_BYTES: usize = 2 << 10;
+/// Maximum number of cancelled streams that may be pending on a connection before h2 treats the
+/// client as an attacker. The default of 20 is too low for clients that cancel often.
 const PENDING_RESETS_MAX: usize = 1024;
-/// Metadata of one request: auth tokens are the largest part.
+/// Maximum size of a request's headers. Auth tokens are the largest part.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
-/// etcd's: a silent client is asked after two hours, and dropped when it stays silent.
+/// etcd's default: an idle client is pinged after two hours, and disconnected if it does not reply.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A running server. Dropping it stops it.
+/// A running server. Dropping this value stops the server.
 #[derive(Debug)]
 pub struct Server {
-    /// With what resolves when the thread is about to end.
+    /// Each client thread, with a receiver that resolves when the thread is about to exit.
     threads: Vec<(JoinHandle<()>, oneshot::Receiver<()>)>,
     stops: Vec<Arc<Stop>>,
     addresses: Vec<SocketAddr>,
 }
 
 impl Server {
-    /// Serves at `ports` on one thread for each of `shards`; `make` builds what answers on a
-    /// thread. `strangers` are those who speak HTTP to the peers' ports.
+    /// Starts one client thread per entry of `shards` and serves `ports`. `make` builds each
+    /// thread's handler. `peer_port_http` delivers the HTTP connections that arrive on peer ports.
     pub fn start<A: Answer>(
         ports: Vec<OpenPort>,
-        strangers: Option<mpsc::Receiver<Guest>>,
+        peer_port_http: Option<mpsc::Receiver<Guest>>,
         options: &ServerOptions,
         shards: &Arc<[Arc<Counters>]>,
         make: impl Fn(Arc<Counters>) -> A,
@@ -203,22 +208,22 @@ impl Server {
         }
         let stops: Vec<Arc<Stop>> = shards.iter().map(|_| Arc::default()).collect();
         let mut server = Server { threads: Vec::new(), stops: stops.clone(), addresses };
-        let mut accept = Some((ports, strangers, workers.clone()));
+        let mut accept = Some((ports, peer_port_http, workers.clone()));
         for (number, inbox) in inboxes.into_iter().enumerate() {
-            let serving = Serving {
+            let client_thread = ClientThread {
                 answer: make(shards[number].clone()),
                 counters: shards[number].clone(),
                 open: workers[number].open.clone(),
                 stop: stops[number].clone(),
                 options: options.clone(),
             };
-            // The first thread also accepts.
+            // Only the first thread accepts connections.
             let accept = accept.take();
             let (ending, ended) = oneshot::channel();
             let thread =
                 std::thread::Builder::new().name(format!("client-{number}")).spawn(move || {
-                    serving.run(inbox, accept);
-                    // Nobody may be waiting any more.
+                    client_thread.run(inbox, accept);
+                    // The receiver may have been dropped already.
                     let _ = ending.send(());
                 })?;
             server.threads.push((thread, ended));
@@ -226,22 +231,23 @@ impl Server {
         Ok(server)
     }
 
-    /// Where it listens, ports filled in that were given as 0.
+    /// Returns the bound TCP addresses, with the actual port where port 0 was requested.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Accepts nothing more, lets requests under way finish for a moment, and ends the threads.
-    /// The caller's own runtime goes on meanwhile: those requests may need it.
+    /// Stops accepting connections, gives in-flight requests a short time to finish, and ends the
+    /// threads. The caller's runtime keeps running meanwhile, because those requests may depend on
+    /// it.
     pub async fn stop(mut self) {
-        self.tell();
+        self.signal_stop();
         for (_, ended) in &mut self.threads {
-            // An error says that the thread has panicked, which is an end as well.
+            // An error means that the thread panicked, so it has exited too.
             let _ = ended.await;
         }
     }
 
-    fn tell(&self) {
+    fn signal_stop(&self) {
         for stop in &self.stops {
             stop.set();
         }
@@ -250,30 +256,30 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.tell();
+        self.signal_stop();
         for (thread, _) in self.threads.drain(..) {
-            // A panic of the thread has been reported already.
+            // If the thread panicked, the panic has already been reported.
             let _ = thread.join();
         }
     }
 }
 
-/// A port that is listened at and not served yet: who connects waits.
+/// A port that is bound but not served yet. Clients that connect wait in the kernel's backlog.
 #[derive(Debug)]
 pub struct OpenPort {
     bound: Bound,
-    entrance: Arc<Entrance>,
+    port_config: Arc<PortConfig>,
 }
 
-/// How one gets in at a port, and what for.
+/// A port's TLS handling, and what the port serves.
 #[derive(Debug)]
-struct Entrance {
-    door: Door,
+struct PortConfig {
+    tls_acceptor: Door,
     serves: Serves,
     keyspace: Option<String>,
 }
 
-/// Listens at every endpoint. Errors name the URL.
+/// Binds every endpoint. Error messages include the URL.
 pub fn open(endpoints: &[Endpoint], options: &ServerOptions) -> io::Result<Vec<OpenPort>> {
     let mut open: Vec<OpenPort> = Vec::new();
     for (at, endpoint) in endpoints.iter().enumerate() {
@@ -295,8 +301,8 @@ pub fn open(endpoints: &[Endpoint], options: &ServerOptions) -> io::Result<Vec<O
             let text = format!("cannot listen at {}: {error}", endpoint.url);
             io::Error::new(error.kind(), text)
         };
-        let side = options.secure.clone().filter(|_| !secure.is_empty());
-        if side.is_none() && !secure.is_empty() {
+        let tls_config = options.secure.clone().filter(|_| !secure.is_empty());
+        if tls_config.is_none() && !secure.is_empty() {
             return Err(fail(io::Error::other(
                 "TLS key/cert (--cert-file, --key-file) must be provided for HTTPS",
             )));
@@ -306,38 +312,39 @@ pub fn open(endpoints: &[Endpoint], options: &ServerOptions) -> io::Result<Vec<O
             false => Place::Tcp(address),
         };
         let bound = sockets::bind(&place, options.socket).map_err(fail)?;
-        let door = Door::new(Port::Clients, !plain.is_empty(), side, PATIENCE);
-        let entrance = Arc::new(Entrance {
-            door,
+        let tls_acceptor = Door::new(Port::Clients, !plain.is_empty(), tls_config, HANDSHAKE_TIMEOUT);
+        let port_config = Arc::new(PortConfig {
+            tls_acceptor,
             serves: endpoint.serves,
             keyspace: endpoint.keyspace.clone(),
         });
-        open.push(OpenPort { bound, entrance });
+        open.push(OpenPort { bound, port_config });
     }
     Ok(open)
 }
 
-/// One serving thread as the acceptor sees it.
+/// The acceptor's handle to a client thread.
 #[derive(Clone)]
 struct Worker {
-    sender: mpsc::Sender<Arrival>,
+    sender: mpsc::Sender<Inbound>,
     open: Arc<AtomicUsize>,
 }
 
-/// A connection on its way to a thread.
-enum Arrival {
-    /// Nothing of it has been read.
-    New(Loose, Arc<Entrance>),
-    /// From a peers' port, whose runtime goes on watching it.
-    Stranger(Guest),
+/// A connection that is being handed to a client thread.
+enum Inbound {
+    /// A newly accepted connection, from which nothing has been read.
+    New(Loose, Arc<PortConfig>),
+    /// An HTTP connection to a peer port. Its socket stays registered with the peer listener's
+    /// runtime.
+    PeerPort(Guest),
     Member(Tunnel),
 }
 
-/// One serving thread.
-struct Serving<A> {
+/// The state of one client thread.
+struct ClientThread<A> {
     answer: A,
     counters: Arc<Counters>,
-    /// Connections this thread has or is about to get.
+    /// Number of connections that this thread serves or that are queued for it.
     open: Arc<AtomicUsize>,
     stop: Arc<Stop>,
     options: ServerOptions,
@@ -345,43 +352,44 @@ struct Serving<A> {
 
 type Accepting = (Vec<OpenPort>, Option<mpsc::Receiver<Guest>>, Vec<Worker>);
 
-impl<A: Answer> Serving<A> {
-    fn run(self, inbox: mpsc::Receiver<Arrival>, accept: Option<Accepting>) {
+impl<A: Answer> ClientThread<A> {
+    fn run(self, inbox: mpsc::Receiver<Inbound>, accept: Option<Accepting>) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .on_thread_park(crate::io::memory::tidy)
             .build()
-            .expect("the kernel has room for one more epoll");
+            .expect("cannot create the client thread's runtime");
         runtime.block_on(async {
-            // Ends with the runtime: the last answers need it.
+            // This task runs until the runtime is dropped, because the last responses still depend
+            // on it.
             tokio::spawn(self.answer.beside());
             let mut accepting = JoinSet::new();
-            if let Some((ports, strangers, workers)) = accept {
-                for OpenPort { bound, entrance } in ports {
+            if let Some((ports, peer_port_http, workers)) = accept {
+                for OpenPort { bound, port_config } in ports {
                     let acceptor =
-                        bound.watch(&CLIENTS).expect("a listening socket can be watched");
-                    accepting.spawn(accept_all(acceptor, entrance, workers.clone()));
+                        bound.watch(&CLIENTS).expect("cannot register the listener with the runtime");
+                    accepting.spawn(accept_all(acceptor, port_config, workers.clone()));
                 }
                 if let Some(tunnels) = self.answer.tunnels() {
-                    accepting.spawn(accept_from(tunnels, Arrival::Member, workers.clone()));
+                    accepting.spawn(accept_from(tunnels, Inbound::Member, workers.clone()));
                 }
-                if let Some(strangers) = strangers {
-                    accepting.spawn(accept_from(strangers, Arrival::Stranger, workers));
+                if let Some(peer_port_http) = peer_port_http {
+                    accepting.spawn(accept_from(peer_port_http, Inbound::PeerPort, workers));
                 }
             }
             let connections = self.serve(inbox).await;
-            // Closes the listeners: whoever connects from now on is refused.
+            // Closes the listeners, so new connections are refused.
             drop(accepting);
             let drained = async {
                 let mut connections = connections;
                 while connections.join_next().await.is_some() {}
             };
-            let _ = tokio::time::timeout(DRAIN, drained).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
         });
     }
 
-    /// Serves what arrives until told to stop; what is still open then comes back.
-    async fn serve(&self, mut inbox: mpsc::Receiver<Arrival>) -> JoinSet<()> {
+    /// Serves incoming connections until shutdown, then returns the tasks of those still open.
+    async fn serve(&self, mut inbox: mpsc::Receiver<Inbound>) -> JoinSet<()> {
         let builder = Arc::new(builder(&self.options));
         let mut connections = JoinSet::new();
         let mut stopped = pin!(self.stop.wait());
@@ -391,45 +399,45 @@ impl<A: Answer> Serving<A> {
                 _ = connections.join_next(), if !connections.is_empty() => continue,
                 arrived = inbox.recv() => arrived,
             };
-            let Some(arrival) = arrived else {
-                // Nobody accepts any more.
+            let Some(inbound) = arrived else {
+                // All acceptors have exited.
                 stopped.await;
                 return connections;
             };
-            connections.spawn(self.connection(arrival, builder.clone()));
+            connections.spawn(self.connection(inbound, builder.clone()));
         }
     }
 
     fn connection(
         &self,
-        arrival: Arrival,
+        inbound: Inbound,
         builder: Arc<auto::Builder<TokioExecutor>>,
     ) -> impl Future<Output = ()> + Send + 'static {
         let (answer, counters, stop) =
             (self.answer.clone(), self.counters.clone(), self.stop.clone());
-        let leave = Leave(self.open.clone());
+        let guard = ConnectionGuard(self.open.clone());
         async move {
-            let _leave = leave;
-            let is_relayed = matches!(arrival, Arrival::Member(_));
+            let _guard = guard;
+            let is_relayed = matches!(inbound, Inbound::Member(_));
             let builder = if is_relayed { Arc::new(tunnel_builder()) } else { builder };
-            let (guest, serves, keyspace) = match arrival {
-                Arrival::Member(tunnel) => {
-                    let guest = Guest {
+            let (accepted, serves, keyspace) = match inbound {
+                Inbound::Member(tunnel) => {
+                    let accepted = Guest {
                         stream: Stream::Inside(Ahead::new(tunnel)),
                         common_name: None,
                         server_name: None,
                     };
-                    (Some(guest), Serves::Everything, None)
+                    (Some(accepted), Serves::Everything, None)
                 }
-                Arrival::Stranger(guest) => (Some(guest), Serves::Strangers, None),
-                Arrival::New(loose, entrance) => biased_select! {
+                Inbound::PeerPort(accepted) => (Some(accepted), Serves::Strangers, None),
+                Inbound::New(socket, port_config) => biased_select! {
                     () = stop.wait() => return,
-                    guest = entrance.door.receive(loose) => {
-                        (guest, entrance.serves, entrance.keyspace.clone())
+                    accepted = port_config.tls_acceptor.receive(socket) => {
+                        (accepted, port_config.serves, port_config.keyspace.clone())
                     },
                 },
             };
-            let Some(Guest { stream, common_name, server_name }) = guest else { return };
+            let Some(Guest { stream, common_name, server_name }) = accepted else { return };
             let is_secure = matches!(stream, Stream::Secure(_));
             let certificate = common_name.map(CertificateName);
             let (load, originals) = Default::default();
@@ -443,11 +451,11 @@ impl<A: Answer> Serving<A> {
                 is_relayed,
                 load,
             };
-            let io = Mended::new(Counted::new(stream, counters), via.originals.clone());
-            let service = TowerToHyperService::new(Answering { answer, via: Arc::new(via) });
+            let io = AuthorityRewriter::new(CountedStream::new(stream, counters), via.originals.clone());
+            let service = TowerToHyperService::new(HyperService { answer, via: Arc::new(via) });
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
             biased_select! {
-                // How a connection ends is the client's affair: it hears of it itself.
+                // Connection errors are ignored, because the client sees them itself.
                 _ = connection.as_mut() => return,
                 () = stop.wait() => connection.as_mut().graceful_shutdown(),
             }
@@ -470,12 +478,13 @@ fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
         .max_header_list_size(HEADER_BYTES_MAX)
         .keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
-        // gRPC has no use for it.
+        // gRPC does not use the `Date` header.
         .auto_date_header(false);
     builder
 }
 
-/// Many clients share a tunnel: none of them may use up what the connection has.
+/// Returns the HTTP/2 settings for a tunnel from another member. Many clients share a tunnel, so no
+/// single client may be able to exhaust a per-connection limit.
 fn tunnel_builder() -> auto::Builder<TokioExecutor> {
     let keepalive_interval = Some(KEEPALIVE_TIMEOUT);
     let mut builder = builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() });
@@ -489,17 +498,17 @@ fn tunnel_builder() -> auto::Builder<TokioExecutor> {
     builder
 }
 
-async fn accept_all(acceptor: Acceptor, entrance: Arc<Entrance>, workers: Vec<Worker>) {
+async fn accept_all(acceptor: Acceptor, port_config: Arc<PortConfig>, workers: Vec<Worker>) {
     loop {
         match acceptor.accept().await {
-            Ok(loose) => {
-                if !hand_over(Arrival::New(loose, entrance.clone()), &workers).await {
+            Ok(socket) => {
+                if !hand_over(Inbound::New(socket, port_config.clone()), &workers).await {
                     return;
                 }
             }
             Err(error) => {
-                entrance.door.cannot_accept(&error);
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                port_config.tls_acceptor.cannot_accept(&error);
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -507,40 +516,41 @@ async fn accept_all(acceptor: Acceptor, entrance: Arc<Entrance>, workers: Vec<Wo
 
 async fn accept_from<T>(
     mut from: mpsc::Receiver<T>,
-    arrive: fn(T) -> Arrival,
+    to_inbound: fn(T) -> Inbound,
     workers: Vec<Worker>,
 ) {
-    while let Some(guest) = from.recv().await {
-        if !hand_over(arrive(guest), &workers).await {
+    while let Some(accepted) = from.recv().await {
+        if !hand_over(to_inbound(accepted), &workers).await {
             return;
         }
     }
 }
 
-/// To the thread with the fewest connections. False when the threads end.
-async fn hand_over(arrival: Arrival, workers: &[Worker]) -> bool {
+/// Sends a connection to the thread with the fewest connections. Returns false if that thread has
+/// exited.
+async fn hand_over(inbound: Inbound, workers: &[Worker]) -> bool {
     let least = workers.iter().min_by_key(|worker| worker.open.load(Ordering::Relaxed));
     let worker = least.expect("a server has a thread");
     worker.open.fetch_add(1, Ordering::Relaxed);
-    worker.sender.send(arrival).await.is_ok()
+    worker.sender.send(inbound).await.is_ok()
 }
 
-/// Lets the thread look for what has come from others, and serve them.
+/// Yields, so that the thread can poll its sockets and serve other connections first.
 pub async fn others_first() {
     tokio::task::yield_now().await;
 }
 
-/// Tells the acceptor that a connection is gone, however it went.
-struct Leave(Arc<AtomicUsize>);
+/// Decrements a thread's connection count when dropped, however the connection ended.
+struct ConnectionGuard(Arc<AtomicUsize>);
 
-impl Drop for Leave {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A switch that goes one way. Each thread has its own, so that waiting for it touches nothing
-/// that other threads touch.
+/// A shutdown flag that can only be set. Each thread has its own, so waiting on it causes no
+/// contention between threads.
 #[derive(Debug, Default)]
 struct Stop {
     is_set: AtomicBool,
@@ -554,7 +564,8 @@ impl Stop {
     }
     async fn wait(&self) {
         let mut changed = pin!(self.changed.notified());
-        // Listening before looking: a switch thrown in between is not missed.
+        // Register for the notification before checking the flag, so that a `set` in between is not
+        // missed.
         changed.as_mut().enable();
         if !self.is_set.load(Ordering::Acquire) {
             changed.await;
@@ -562,14 +573,14 @@ impl Stop {
     }
 }
 
-/// An `Answer` as the service that hyper calls.
+/// Adapts an `Answer` to the service trait that hyper calls.
 #[derive(Clone)]
-struct Answering<A> {
+struct HyperService<A> {
     answer: A,
     via: Arc<Via>,
 }
 
-impl<A, B> Service<http::Request<B>> for Answering<A>
+impl<A, B> Service<http::Request<B>> for HyperService<A>
 where
     A: Answer,
     B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
@@ -596,42 +607,42 @@ impl<F: Future + Unpin> Future for Infallibly<F> {
     }
 }
 
-/// A stream that counts what goes through it, and makes way for the other connections of its thread
-/// now and then: who has much to say would otherwise be listened to until there is no more.
-struct Counted {
+/// A stream that counts the bytes transferred and periodically yields to the other connections of
+/// its thread. Without yielding, a busy client would keep the thread until it ran out of data.
+struct CountedStream {
     stream: Stream,
     counters: Arc<Counters>,
-    /// Written and not sent: short pieces wait for the next or for the flush.
-    held: Vec<u8>,
-    /// What it has read and written since it last had to wait.
-    turn_bytes: usize,
+    /// Short writes that are buffered until the next long write or flush.
+    buffered: Vec<u8>,
+    /// Bytes read and written since the connection last yielded or waited for input.
+    bytes_since_yield: usize,
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for CountedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        ready!(self.poll_turn(cx));
+        ready!(self.poll_yield(cx));
         let before = buf.filled().len();
         let outcome = Pin::new(&mut self.stream).poll_read(cx, buf);
         let read = buf.filled().len() - before;
         add(&self.counters.bytes_received, read as u64);
-        self.turn_bytes = if outcome.is_pending() { 0 } else { self.turn_bytes + read };
+        self.bytes_since_yield = if outcome.is_pending() { 0 } else { self.bytes_since_yield + read };
         outcome
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for CountedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_turn(cx));
-        if self.held.len() + buf.len() <= HELD_BYTES_MAX {
-            self.held.extend_from_slice(buf);
+        ready!(self.poll_yield(cx));
+        if self.buffered.len() + buf.len() <= WRITE_BUFFER_BYTES {
+            self.buffered.extend_from_slice(buf);
             return Poll::Ready(Ok(buf.len()));
         }
         loop {
@@ -641,63 +652,65 @@ impl AsyncWrite for Counted {
             }
         }
     }
-    /// With it, HTTP/2 would send each frame of more than 256 bytes by itself, and a page of small answers
-    /// or events would be as many calls of the kernel. Instead it collects what is below 1 KiB, and the
-    /// head of what is longer waits here for the rest.
+    /// Returns false. With vectored writes, h2 sends each frame above 256 bytes separately, so a
+    /// batch of small responses or events would cost one system call each. Without them, h2
+    /// coalesces frames below 1 KiB, and the start of a longer frame waits in `buffered` for the
+    /// remainder.
     fn is_write_vectored(&self) -> bool {
         false
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.held.is_empty() {
+        while !self.buffered.is_empty() {
             ready!(self.poll_send(cx, &[]))?;
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.held.is_empty() {
+        while !self.buffered.is_empty() {
             ready!(self.poll_send(cx, &[]))?;
         }
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
-impl Counted {
-    fn new(stream: Stream, counters: Arc<Counters>) -> Counted {
-        Counted { stream, counters, held: Vec::new(), turn_bytes: 0 }
+impl CountedStream {
+    fn new(stream: Stream, counters: Arc<Counters>) -> CountedStream {
+        CountedStream { stream, counters, buffered: Vec::new(), bytes_since_yield: 0 }
     }
 
-    /// Not ready once when a turn is over; the task comes again after those that wait.
-    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.turn_bytes < TURN_BYTES {
+    /// Returns `Pending` once when the connection has used up `YIELD_BYTES`. The task is
+    /// rescheduled behind the other ready tasks.
+    fn poll_yield(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.bytes_since_yield < YIELD_BYTES {
             return Poll::Ready(());
         }
-        self.turn_bytes = 0;
+        self.bytes_since_yield = 0;
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
-    /// Sends what is held and as much of `more` as the socket takes: how much that was of `more`, which
-    /// is not in vain only if something was sent.
+    /// Writes the buffered bytes, followed by as much of `more` as the socket accepts. Returns the
+    /// number of bytes written from `more`, which is 0 if only buffered bytes were written.
     fn poll_send(&mut self, cx: &mut Context<'_>, more: &[u8]) -> Poll<io::Result<usize>> {
-        let held = std::mem::take(&mut self.held);
-        let pieces = [io::IoSlice::new(&held), io::IoSlice::new(more)];
+        let buffered = std::mem::take(&mut self.buffered);
+        let slices = [io::IoSlice::new(&buffered), io::IoSlice::new(more)];
         let stream = Pin::new(&mut self.stream);
-        let outcome = match held.is_empty() {
+        let outcome = match buffered.is_empty() {
             true => stream.poll_write(cx, more),
-            false => stream.poll_write_vectored(cx, &pieces),
+            false => stream.poll_write_vectored(cx, &slices),
         };
         let sent = match &outcome {
             Poll::Ready(Ok(sent)) => *sent,
             _ => 0,
         };
         add(&self.counters.bytes_sent, sent as u64);
-        self.turn_bytes += sent;
-        if sent < held.len() {
-            self.held = held[sent..].to_vec();
+        self.bytes_since_yield += sent;
+        if sent < buffered.len() {
+            self.buffered = buffered[sent..].to_vec();
         }
         match ready!(outcome)? {
             0 => Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            _ => Poll::Ready(Ok(sent.saturating_sub(held.len()))),
+            _ => Poll::Ready(Ok(sent.saturating_sub(buffered.len()))),
         }
     }
 }

@@ -1,17 +1,17 @@
-//! `Maintenance.Snapshot` and `Keyspaces.Export`: a backup of the cluster (`gather`) or of one keyspace,
-//! made while it is taken.
+//! `Maintenance.Snapshot` and `Keyspaces.Export`: streams a backup of the cluster (`gather`) or of
+//! one keyspace, generating the file as the client reads it.
 //!
-//! Nothing waits for it: the state is pinned, and its pages are read in the lane of long reads. What a pin
-//! costs is that pages which have changed since cannot be used again, so the store's file grows with what
-//! is written meanwhile. Once that is more than `GROWTH_BYTES_MAX` the snapshot ends with an error: a
-//! backup that fails is better than a full disk.
+//! A snapshot blocks no other request: it pins a view, and reads the view's pages on the long-read
+//! worker. Pinned pages cannot be reused, so the store file grows with the writes made during the
+//! download. If it grows by more than `GROWTH_BYTES_MAX`, the snapshot fails, because a failed
+//! backup is better than a full disk.
 
 mod gather;
 mod remote;
 mod spool;
 
 use super::naming::{LEFT_OUT_HEADER, MISSING_HEADER};
-use super::pieces::{Made, pieces};
+use super::pieces::{NextChunk, chunk_stream};
 use super::proto::etcdserverpb as pb;
 use super::relay::Relay;
 use crate::backup::{Contents, Image, MissingKeyspace, PieceSum, Progress, SnapshotWriter};
@@ -26,26 +26,28 @@ use std::time::Duration;
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
-/// Names in `MISSING_HEADER`; clients limit the size of headers. The file has all of them.
+/// Maximum number of names in `MISSING_HEADER`, because clients limit the size of headers. The
+/// snapshot file lists all missing keyspaces.
 const MISSING_NAMES_MAX: usize = 50;
-/// How much longer the store's file may become for a snapshot's sake.
+/// Maximum number of bytes by which the store file may grow while a snapshot pins it.
 const GROWTH_BYTES_MAX: u64 = 1 << 30;
 
-/// What is still to be sent.
-struct Rest {
-    /// The next piece, which is made while the last one is sent; `None` once that was the sum.
-    next: Option<InTurns<Turned>>,
+/// The state of a snapshot stream between two messages.
+struct Download {
+    /// The next chunk, which is produced while the previous one is sent. It is `None` once the
+    /// checksum has been sent.
+    next: Option<InTurns<WriterStep>>,
     sent_bytes: u64,
     sum: PieceSum,
-    /// Of the store's file, that its data did not need when the snapshot began.
+    /// Bytes of the store file that held no live data when the snapshot began.
     spare_bytes: u64,
     _place: Place,
 }
 
-/// What was made, and what makes the next.
-type Turned = Result<(Progress, SnapshotWriter), StorageError>;
+/// The writer's output, and the writer itself for producing the next chunk.
+type WriterStep = Result<(Progress, SnapshotWriter), StorageError>;
 
-fn make(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<Turned> {
+fn start_next_chunk(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<WriterStep> {
     let mut writer = Some(writer);
     node.in_turns(move || match writer.as_mut()?.turn(TURN_STEPS) {
         Ok(Progress::Working) => None,
@@ -54,8 +56,8 @@ fn make(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<Turned> {
     })
 }
 
-/// The future's result, or `None` if it takes longer than `limit`.
-async fn within<T>(
+/// Returns the future's result, or `None` if it takes longer than `limit`.
+async fn with_timeout<T>(
     node: &NodeHandle,
     limit: Duration,
     future: impl Future<Output = T>,
@@ -66,7 +68,8 @@ async fn within<T>(
     }
 }
 
-/// A snapshot `of` one keyspace alone, at the cost of the one that was asked.
+/// Streams a snapshot of the single keyspace `of`. The read is charged to the keyspace of `node`,
+/// which received the request.
 pub async fn stream(
     node: &NodeHandle,
     of: &NodeHandle,
@@ -82,7 +85,8 @@ pub async fn stream(
     Ok(send(node, image, place))
 }
 
-/// A snapshot of every keyspace, for `user`, who has been found to be an administrator.
+/// Streams a snapshot of every keyspace. `user` must already have been verified as an
+/// administrator.
 pub async fn of_cluster(
     node: &NodeHandle,
     relay: Arc<Relay>,
@@ -113,20 +117,20 @@ fn send(
     image: Image,
     place: Place,
 ) -> Response<BoxStream<pb::SnapshotResponse>> {
-    let rest = Rest {
-        next: Some(make(node, SnapshotWriter::of_image(image))),
+    let download = Download {
+        next: Some(start_next_chunk(node, SnapshotWriter::of_image(image))),
         sent_bytes: 0,
         sum: PieceSum::default(),
         spare_bytes: node.spare_bytes(),
         _place: place,
     };
-    Response::new(pieces(node, rest, Patience::BACKUP, next))
+    Response::new(chunk_stream(node, download, Patience::BACKUP, next))
 }
 
-async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::SnapshotResponse, Rest> {
-    let Some(made) = rest.next.take() else { return Ok(None) };
+async fn next(node: NodeHandle, mut download: Download) -> NextChunk<pb::SnapshotResponse, Download> {
+    let Some(pending) = download.next.take() else { return Ok(None) };
     node.check_served()?;
-    let growth_bytes = node.spare_bytes().saturating_sub(rest.spare_bytes);
+    let growth_bytes = node.spare_bytes().saturating_sub(download.spare_bytes);
     if growth_bytes > GROWTH_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
             "quorate: snapshot aborted because the client read it too slowly, and the store grew \
@@ -135,22 +139,22 @@ async fn next(node: NodeHandle, mut rest: Rest) -> Made<pb::SnapshotResponse, Re
             growth_bytes >> 20
         )));
     }
-    let (progress, writer) = made.await?.map_err(|error| match spool::is_spool_error(&error) {
+    let (progress, writer) = pending.await?.map_err(|error| match spool::is_spool_error(&error) {
         true => Status::unavailable(format!("quorate: the snapshot failed: {error}")),
         false => node.read_failed(error.into()).into(),
     })?;
-    let all_bytes = writer.file_bytes().expect("it was measured before anything was written");
+    let all_bytes = writer.file_bytes().expect("the size is known before the first chunk");
     let blob = match progress {
         Progress::Piece(bytes) => {
-            rest.next = Some(make(&node, writer));
-            rest.sent_bytes += bytes.len() as u64;
-            rest.sum.add(&bytes);
+            download.next = Some(start_next_chunk(&node, writer));
+            download.sent_bytes += bytes.len() as u64;
+            download.sum.add(&bytes);
             bytes
         }
-        Progress::End => std::mem::take(&mut rest.sum).finish(),
-        Progress::Working => unreachable!("a turn goes on until there is something to send"),
+        Progress::End => std::mem::take(&mut download.sum).finish(),
+        Progress::Working => unreachable!("the worker runs until there is output"),
     };
-    let remaining_bytes = all_bytes - rest.sent_bytes;
+    let remaining_bytes = all_bytes - download.sent_bytes;
     let version = STORAGE_VERSION.to_string();
-    Ok(Some((pb::SnapshotResponse { header: None, remaining_bytes, blob, version }, rest)))
+    Ok(Some((pb::SnapshotResponse { header: None, remaining_bytes, blob, version }, download)))
 }

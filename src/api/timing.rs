@@ -1,30 +1,30 @@
-//! How long RPCs take, by RPC, as grpc-prometheus counts it with `--metrics=extensive`.
+//! Per-RPC latency histograms for `--metrics=extensive`, matching those of grpc-prometheus.
 
 use super::rpcs::RPCS;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Prometheus' usual bounds, in microseconds.
+/// Prometheus' default bucket bounds, in microseconds.
 const BOUNDS_US: [u64; 11] = [
     5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000, 5_000_000,
     10_000_000,
 ];
 
-/// One serving thread's.
+/// One client thread's histograms, indexed like `RPCS`.
 #[derive(Debug)]
-pub struct Timing(Vec<Handled>);
+pub struct Timing(Vec<Histogram>);
 
 #[derive(Debug, Default)]
-struct Handled {
+struct Histogram {
     buckets: [AtomicU64; BOUNDS_US.len()],
     count: AtomicU64,
     sum_us: AtomicU64,
 }
 
-/// One RPC's, of all threads together.
+/// One RPC's histogram, summed over all threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sum {
-    /// (bound in seconds, how many took at most so long).
+    /// Each bucket's upper bound in seconds, and its cumulative count.
     pub buckets: [(f64, u64); BOUNDS_US.len()],
     pub count: u64,
     pub seconds: f64,
@@ -32,19 +32,19 @@ pub struct Sum {
 
 impl Default for Timing {
     fn default() -> Timing {
-        Timing(RPCS.iter().map(|_| Handled::default()).collect())
+        Timing(RPCS.iter().map(|_| Histogram::default()).collect())
     }
 }
 
 impl Timing {
     pub fn took(&self, rpc: usize, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let handled = &self.0[rpc];
+        let histogram = &self.0[rpc];
         if let Some(bucket) = BOUNDS_US.iter().position(|bound| us <= *bound) {
-            handled.buckets[bucket].fetch_add(1, Ordering::Relaxed);
+            histogram.buckets[bucket].fetch_add(1, Ordering::Relaxed);
         }
-        handled.count.fetch_add(1, Ordering::Relaxed);
-        handled.sum_us.fetch_add(us, Ordering::Relaxed);
+        histogram.count.fetch_add(1, Ordering::Relaxed);
+        histogram.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 }
 
@@ -52,10 +52,10 @@ pub fn sum<'a>(threads: impl Iterator<Item = &'a Timing>, rpc: usize) -> Sum {
     let mut sum = Sum::default();
     let mut sum_us = 0;
     for Timing(rpcs) in threads {
-        let handled = &rpcs[rpc];
-        sum.count += handled.count.load(Ordering::Relaxed);
-        sum_us += handled.sum_us.load(Ordering::Relaxed);
-        for ((_, below), bucket) in sum.buckets.iter_mut().zip(&handled.buckets) {
+        let histogram = &rpcs[rpc];
+        sum.count += histogram.count.load(Ordering::Relaxed);
+        sum_us += histogram.sum_us.load(Ordering::Relaxed);
+        for ((_, below), bucket) in sum.buckets.iter_mut().zip(&histogram.buckets) {
             *below += bucket.load(Ordering::Relaxed);
         }
     }

@@ -1,8 +1,8 @@
-//! What a client shows to be told apart: tokens that members remember, or tokens that are signed.
+//! Auth tokens: simple tokens, which the members store, and signed tokens (JWT).
 //!
-//! A signed token (JWT) says who it stands for, until when, and under which revision of users and
-//! roles it was made; any member tells it by the key. Claims and methods are etcd's. Files are
-//! read by whoever starts the server.
+//! A JWT states its user, its expiry time and the auth revision at which it was issued, and any
+//! member can verify it with the key. The claims and signing methods match etcd's. The caller reads
+//! the key files.
 
 mod jws;
 
@@ -11,15 +11,15 @@ use crate::types::auth::Caller;
 use jws::Jws;
 use serde_json::{Value, json};
 
-/// How clients are told apart, as the operator wants it.
+/// The configuration of auth tokens and password hashing.
 pub struct AuthOptions {
     pub tokens: TokenKind,
-    /// The work that a password costs: 2^n rounds.
+    /// The bcrypt cost: hashing a password takes 2^cost rounds.
     pub bcrypt_cost: u32,
 }
 
 pub enum TokenKind {
-    /// Remembered by every member until it has not been used for a while.
+    /// Random tokens that every member stores until they have been unused for their TTL.
     Simple,
     Signed(Box<Jwt>),
 }
@@ -30,23 +30,24 @@ impl Default for AuthOptions {
     }
 }
 
-/// Signs and checks tokens.
+/// Signs and verifies JWTs.
 pub struct Jwt {
     /// `None` if tokens are disabled.
     jws: Option<Jws>,
     ttl_ms: u64,
 }
 
-/// The claim by which a token is one keyspace's.
+/// The claim that restricts a token to one keyspace.
 const KEYSPACE: &str = "keyspace";
 
-/// Why the options for signed tokens make no sense.
+/// A message that explains why the JWT options are invalid.
 pub type KeyError = String;
 
 impl Jwt {
-    /// `method` is a JWT algorithm by name; keys are the contents of PEM files, or the secret
-    /// itself for the HS methods (then only `private` counts). A public key alone verifies tokens
-    /// that are signed elsewhere. With a private key, a trial token is signed and verified.
+    /// Creates a signer for the JWT algorithm named `method`. The keys are the contents of PEM
+    /// files, except for the HS methods, where `private` is the secret and `public` is ignored. A
+    /// public key alone verifies tokens that are signed elsewhere. With a private key, a test token
+    /// is signed and verified.
     pub fn new(
         method: &str,
         private: Option<&[u8]>,
@@ -56,7 +57,8 @@ impl Jwt {
         Ok(Jwt { jws: Some(Jws::new(method, private, public)?), ttl_ms })
     }
 
-    /// Issues no token and accepts none, so that only client certificates identify users.
+    /// Returns a `Jwt` that issues and accepts no tokens, so that only client certificates identify
+    /// users.
     pub fn disabled() -> Jwt {
         Jwt { jws: None, ttl_ms: 0 }
     }
@@ -65,8 +67,8 @@ impl Jwt {
         self.jws.is_none()
     }
 
-    /// A token for a user whose password was right. `None` where nothing is signed. Beside etcd's claims it
-    /// names the keyspace that it is good for, if that is not the default one.
+    /// Issues a token for an authenticated user, or returns `None` if there is no signing key. In
+    /// addition to etcd's claims, a token for a named keyspace contains that keyspace's ID.
     pub fn sign(
         &self,
         caller: &Caller,
@@ -84,8 +86,8 @@ impl Jwt {
         self.jws.as_ref()?.sign(&claims)
     }
 
-    /// Whom a token stands for; `None` for one that is not ours, was changed, has run out, is not
-    /// valid yet, or is another keyspace's.
+    /// Returns the token's user. Returns `None` if the signature is invalid, or the token has
+    /// expired, is not valid yet, or belongs to another keyspace.
     pub fn check(&self, token: &str, keyspace: Option<ClusterId>, now_ms: u64) -> Option<Caller> {
         let claims = self.jws.as_ref()?.verify(token)?;
         let now = now_ms as f64 / 1000.0;
@@ -113,7 +115,7 @@ impl Jwt {
     }
 }
 
-/// Signers in languages without integers write revisions such as `7.0`.
+/// Parses the revision claim. Signers in languages without integers write revisions such as `7.0`.
 fn revision(claim: &Value) -> Option<u64> {
     claim.as_u64().or_else(|| claim.as_f64().filter(|it| *it >= 0.0).map(|it| it as u64))
 }

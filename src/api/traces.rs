@@ -1,8 +1,8 @@
-//! Traces of RPCs, sent to a collector by OTLP (gRPC): one span for each RPC that is sampled, named
-//! and described as etcd's are.
+//! Distributed tracing of RPCs, exported to a collector with OTLP over gRPC. Each sampled RPC gets
+//! one span, with the same name and attributes as in etcd.
 //!
-//! Nobody waits for a collector. What does not fit into a short queue is dropped, and so is a batch
-//! that the collector does not take; both are counted in the next warning.
+//! Requests never wait for the collector. A span is dropped if the queue is full, and a batch is
+//! dropped if its export fails. The next warning reports how many spans were lost.
 
 use super::rpcs::Rpc;
 use crate::io::{Io, Mono, TaskKind, until};
@@ -16,26 +16,28 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-/// Spans that wait for the exporter.
-const QUEUE: usize = 2_048;
-/// Spans in one request, and how long they are gathered.
-const BATCH: usize = 512;
-const GATHER: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum number of spans queued for the exporter.
+const QUEUE_SPANS_MAX: usize = 2_048;
+/// Maximum number of spans in one export request.
+const BATCH_SPANS_MAX: usize = 512;
+/// How long the exporter waits for a batch to fill.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const MILLION: u64 = 1_000_000;
 
-/// What `--distributed-tracing-*` say.
+/// The values of the `--distributed-tracing-*` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceOptions {
     /// `host:port` of the collector.
     pub address: String,
     pub service_name: String,
     pub instance_id: String,
-    /// Of RPCs that nobody has decided about; whoever calls with a sampled trace is traced.
+    /// Sampling rate, per million, of RPCs that carry no trace context. An RPC with a sampled
+    /// parent is always traced.
     pub per_million: u64,
 }
 
-/// Begins spans. Cloning counts references.
+/// Creates spans for sampled RPCs. Cloning only increments reference counts.
 #[derive(Clone)]
 pub struct Tracer {
     io: Io,
@@ -44,7 +46,7 @@ pub struct Tracer {
     dropped: Arc<AtomicU64>,
 }
 
-/// An RPC under way whose span is wanted.
+/// The span of a sampled RPC that is still in flight.
 pub struct Open {
     tracer: Tracer,
     span: wire::Span,
@@ -52,12 +54,13 @@ pub struct Open {
 }
 
 impl Tracer {
-    /// Starts the exporter too; it ends with the last clone.
+    /// Creates a tracer and starts its exporter task. The task ends when the last clone of the
+    /// tracer is dropped.
     pub fn start(options: TraceOptions, io: &Io) -> Result<Tracer, String> {
         let address = &options.address;
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| format!("--distributed-tracing-address={address}: {error}"))?;
-        let (queue, spans) = mpsc::channel(QUEUE);
+        let (queue, spans) = mpsc::channel(QUEUE_SPANS_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
         let tracer = Tracer {
             io: io.clone(),
@@ -65,9 +68,9 @@ impl Tracer {
             queue,
             dropped: dropped.clone(),
         };
-        let export = Export { io: io.clone(), options, spans, dropped };
-        // Names are looked up and connections made where it runs.
-        io.tasks.spawn("traces", TaskKind::Shared, Box::pin(export.run(endpoint)));
+        let exporter = Exporter { io: io.clone(), options, spans, dropped };
+        // DNS lookups and connections happen on the exporter's task.
+        io.tasks.spawn("traces", TaskKind::Shared, Box::pin(exporter.run(endpoint)));
         Ok(tracer)
     }
 
@@ -106,7 +109,7 @@ impl Open {
         let took = self.tracer.io.clock.now() - self.began;
         self.span.end_nanos = self.span.start_nanos.saturating_add(took.as_nanos() as u64);
         self.span.attributes.push(wire::number("rpc.grpc.status_code", code as i64));
-        // What a server cannot help is no error of its own.
+        // Only codes that indicate a server fault mark the span as an error.
         let is_fault = matches!(
             code,
             Code::Unknown
@@ -131,7 +134,7 @@ struct Parent {
     is_sampled: bool,
 }
 
-/// The W3C's header: `00-<trace, 32 hex digits>-<span, 16>-<flags, 2>`.
+/// Parses a W3C `traceparent` header: `00-<trace ID, 32 hex digits>-<span ID, 16>-<flags, 2>`.
 fn parent(text: &str) -> Option<Parent> {
     let mut parts = text.split('-');
     let mut hex = |length: usize| -> Option<Vec<u8>> {
@@ -140,35 +143,35 @@ fn parent(text: &str) -> Option<Parent> {
     };
     let _version = hex(2)?;
     let (trace_id, span_id, flags) = (hex(32)?, hex(16)?, hex(2)?);
-    let is_named = trace_id.iter().any(|byte| *byte != 0) && span_id.iter().any(|byte| *byte != 0);
-    is_named.then(|| Parent { trace_id, span_id, is_sampled: flags[0] & 1 == 1 })
+    let is_valid = trace_id.iter().any(|byte| *byte != 0) && span_id.iter().any(|byte| *byte != 0);
+    is_valid.then(|| Parent { trace_id, span_id, is_sampled: flags[0] & 1 == 1 })
 }
 
-/// Gathers spans and sends them.
-struct Export {
+/// The task that batches spans and sends them to the collector.
+struct Exporter {
     io: Io,
     options: TraceOptions,
     spans: mpsc::Receiver<wire::Span>,
     dropped: Arc<AtomicU64>,
 }
 
-impl Export {
+impl Exporter {
     async fn run(mut self, endpoint: Endpoint) {
         let channel = endpoint.connect_lazy();
         let clock = self.io.clock.clone();
         let mut batch = Vec::new();
-        while self.spans.recv_many(&mut batch, BATCH).await > 0 {
-            let end = clock.now() + GATHER;
-            while batch.len() < BATCH {
-                let room = BATCH - batch.len();
-                match until(&*clock, end, self.spans.recv_many(&mut batch, room)).await {
+        while self.spans.recv_many(&mut batch, BATCH_SPANS_MAX).await > 0 {
+            let end = clock.now() + BATCH_DELAY;
+            while batch.len() < BATCH_SPANS_MAX {
+                let capacity = BATCH_SPANS_MAX - batch.len();
+                match until(&*clock, end, self.spans.recv_many(&mut batch, capacity)).await {
                     Some(1..) => {}
                     Some(0) | None => break,
                 }
             }
             let count = batch.len() as u64;
             let request = self.request(std::mem::take(&mut batch));
-            let sent = until(&*clock, clock.now() + PATIENCE, send(channel.clone(), request)).await;
+            let sent = until(&*clock, clock.now() + EXPORT_TIMEOUT, send(channel.clone(), request)).await;
             let error = match sent {
                 Some(Ok(())) => continue,
                 Some(Err(status)) => status.to_string(),
@@ -202,7 +205,7 @@ async fn send(channel: Channel, request: wire::ExportRequest) -> Result<(), Stat
     Ok(())
 }
 
-/// The part of OTLP that is spoken here.
+/// The subset of the OTLP messages that the exporter sends.
 mod wire {
     use super::Message;
 
@@ -298,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_calls_decides_whether_it_is_traced() {
+    fn the_traceparent_header_decides_sampling() {
         let trace = "0af7651916cd43dd8448eb211c80319c";
         let read = |text: &str| parent(text).map(|parent| parent.is_sampled);
         assert_eq!(read(&format!("00-{trace}-b7ad6b7169203331-01")), Some(true));

@@ -1,7 +1,7 @@
-//! A stream made of a state and an async step.
+//! Builds a stream from a state and an async step function.
 //!
-//! The step runs only while somebody asks for the next item, so an answer stream needs no task and
-//! no channel of its own, and a client that does not read holds up nobody but itself.
+//! The step runs only while the stream is polled. A response stream therefore needs no task or
+//! channel of its own, and a client that does not read blocks only itself.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -13,12 +13,13 @@ type Step<T, S> = Pin<Box<dyn Future<Output = Option<(T, S)>> + Send>>;
 
 pub struct Unfold<T, S, F> {
     step: F,
-    /// The state while no step is under way.
+    /// The state between two steps. It is `None` while a step is running.
     state: Option<S>,
     running: Option<Step<T, S>>,
 }
 
-/// `step` turns a state into an item and the next state; `None` ends the stream.
+/// Creates a stream in which `step` turns a state into an item and the next state. The stream ends
+/// when `step` returns `None`.
 pub fn unfold<T, S, F, Fut>(state: S, step: F) -> Unfold<T, S, impl FnMut(S) -> Step<T, S>>
 where
     F: Fn(S) -> Fut,
@@ -50,7 +51,7 @@ where
     }
 }
 
-/// Hands out one by one what a stream's steps give together.
+/// Flattens a stream of batches into a stream of single items.
 pub struct Flat<T, S> {
     items: VecDeque<T>,
     steps: S,

@@ -1,4 +1,5 @@
-//! The Upgrade service and its metrics: the cluster version and the members' releases (`node::upgrade`).
+//! The Upgrade service and its metrics, which report the cluster version and each member's release.
+//! The upgrade logic is in `node::upgrade`.
 
 use super::header::header;
 use super::proto::quorate as pb;
@@ -28,7 +29,8 @@ impl Upgrade for UpgradeService {
         &self,
         _: Request<pb::UpgradeFinalizeRequest>,
     ) -> Result<Response<pb::UpgradeStatusResponse>, Status> {
-        // With an outdated membership, the members could prepare although an older one has been added.
+        // With a stale membership, the members could prepare for the upgrade although a member with
+        // an older release has been added.
         self.node.read_barrier().await?;
         Ok(self.response(&self.node.finalize_upgrade().await?))
     }
@@ -42,7 +44,8 @@ impl UpgradeService {
             let required = match (member.report, member.supported) {
                 (Some(report), _) => Some(report.prepared.max(status.cluster_version)),
                 (None, Some(supported)) if supported <= status.cluster_version => Some(supported),
-                // Nobody can have prepared for a version that this member does not know.
+                // If the cluster version is the latest that this member supports, no member can
+                // have prepared for a newer one.
                 _ => Some(status.cluster_version).filter(|it| *it == ClusterVersion::LATEST),
             };
             pb::UpgradeMember {

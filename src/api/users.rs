@@ -1,4 +1,4 @@
-//! The Auth service: users, roles, and tokens for those who know a password.
+//! The Auth service: manages users and roles, and issues tokens in exchange for passwords.
 
 use super::caller::caller_of;
 use super::header::{fresh_view, header, unexpected};
@@ -17,9 +17,9 @@ use std::sync::Arc;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
-/// How often a password is compared anew because users changed meanwhile.
+/// Maximum number of attempts to verify a password while users or roles keep changing.
 const AUTHENTICATE_TRIES: usize = 10;
-/// etcd's simple tokens begin with so many letters.
+/// Length of the random prefix of a simple token, as in etcd.
 const TOKEN_LETTERS: usize = 16;
 
 pub struct AuthService {
@@ -42,23 +42,24 @@ impl AuthService {
         password::hash(&self.node, password, self.options.bcrypt_cost).await
     }
 
-    /// The users and roles of now, and the header for an answer about them.
-    async fn look(&self) -> Result<(KeyspaceView, Option<pb::ResponseHeader>), Status> {
+    /// Returns a linearizable view for reading users and roles, and the matching response header.
+    async fn auth_view(&self) -> Result<(KeyspaceView, Option<pb::ResponseHeader>), Status> {
         let view = fresh_view(&self.node, false).await?;
         let header = header(&self.node, view.revision());
         Ok((view, Some(header)))
     }
 
-    /// The start of a token: letters that nobody can guess.
+    /// Returns the random letters that a simple token starts with.
     fn token_prefix(&self) -> String {
         let letters = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
         let mut prefix = String::with_capacity(TOKEN_LETTERS);
         while prefix.len() < TOKEN_LETTERS {
-            let drawn: [u8; 32] = self.node.random_bytes();
-            // The last full multiple of 52: each letter is as likely as any other.
-            let fair = drawn.into_iter().filter(|byte| *byte < 208);
-            let fair = fair.map(|byte| char::from(letters[usize::from(byte) % 52]));
-            prefix.extend(fair.take(TOKEN_LETTERS - prefix.len()));
+            let random: [u8; 32] = self.node.random_bytes();
+            // 208 is the largest multiple of 52 that fits in a byte, so all letters are equally
+            // likely.
+            let unbiased = random.into_iter().filter(|byte| *byte < 208);
+            let unbiased = unbiased.map(|byte| char::from(letters[usize::from(byte) % 52]));
+            prefix.extend(unbiased.take(TOKEN_LETTERS - prefix.len()));
         }
         prefix
     }
@@ -72,11 +73,11 @@ impl AuthService {
             }
             let user = auth.user(name);
             let hash = user.and_then(|user| user.password_hash.clone());
-            let (is_without, cost) = (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
+            let (has_no_password, cost) = (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
             if !password::is_right(&self.node, password.to_owned(), hash, cost).await? {
                 tracing::warn!(user = name, "authentication failed: invalid user name or password");
                 let error =
-                    if is_without { ApiError::NoPasswordUser } else { ApiError::AuthFailed };
+                    if has_no_password { ApiError::NoPasswordUser } else { ApiError::AuthFailed };
                 return Err(error.into());
             }
             let token_prefix = match &self.options.tokens {
@@ -92,7 +93,8 @@ impl AuthService {
                 unexpected(&done.reply)
             };
             if auth_revision != auth.revision() {
-                // The password may not be the one any more that was compared.
+                // Users or roles changed meanwhile, so the verified password may no longer be
+                // current.
                 continue;
             }
             let caller = Caller { user: name.to_owned(), auth_revision };
@@ -100,7 +102,7 @@ impl AuthService {
                 TokenKind::Simple => token,
                 TokenKind::Signed(jwt) => {
                     let signed = jwt.sign(&caller, self.node.keyspace(), self.node.wall_ms());
-                    // etcd's words for a member that only checks.
+                    // This is etcd's message for a member that has only a public key.
                     let text = "auth: token signing attempted with verify-only key";
                     signed.ok_or_else(|| Status::unknown(text))?
                 }
@@ -140,7 +142,7 @@ macro_rules! changes {
                 &self,
                 _: Request<pb::AuthStatusRequest>,
             ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-                let (view, header) = self.look().await?;
+                let (view, header) = self.auth_view().await?;
                 let enabled = view.auth().is_enabled();
                 let auth_revision = view.auth().revision();
                 Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
@@ -161,7 +163,7 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthUserGetRequest>,
             ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.look().await?);
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
                 let (auth, name) = (view.auth(), request.into_inner().name);
                 auth.check_user_get(caller.as_ref(), &name)?;
                 let user = auth.user(&name).ok_or(ApiError::UserNotFound)?;
@@ -173,7 +175,7 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthUserListRequest>,
             ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.look().await?);
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
                 view.auth().check_admin(caller.as_ref())?;
                 let users = view.auth().users().map(|(name, _)| name.clone()).collect();
                 Ok(Response::new(pb::AuthUserListResponse { header, users }))
@@ -183,13 +185,13 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthRoleGetRequest>,
             ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.look().await?);
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
                 let (auth, role) = (view.auth(), request.into_inner().role);
                 auth.check_role_get(caller.as_ref(), &role)?;
                 let found = auth.permissions(&role);
                 let mut permissions = found.ok_or(ApiError::RoleNotFound)?;
                 if role == ROOT {
-                    // Everything, whatever it was granted.
+                    // The root role has access to all keys, whatever it was granted.
                     let range = KeyRange::new(&b""[..], &b"\0"[..]);
                     permissions = vec![Permission { kind: PermissionKind::ReadWrite, range }];
                 }
@@ -201,7 +203,7 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthRoleListRequest>,
             ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.look().await?);
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
                 view.auth().check_admin(caller.as_ref())?;
                 let roles = view.auth().roles().cloned().collect();
                 Ok(Response::new(pb::AuthRoleListResponse { header, roles }))

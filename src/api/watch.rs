@@ -1,8 +1,8 @@
-//! The Watch service: one stream of a client, many watchers.
+//! The Watch service. One client stream carries many watchers.
 //!
-//! Which events a watcher gets, and when, is the node's watch hub's affair. Here requests become
-//! calls, and what the hub says becomes messages: their exact shapes, fragments, and encodings
-//! that are made once for all watchers of a thread.
+//! The node's watch hub decides which events a watcher gets, and when. This module turns requests
+//! into calls to the hub, and the hub's output into etcd's exact responses. It also splits
+//! responses into fragments, and shares encoded events between the watchers of a thread.
 
 use super::caller::Credentials;
 use super::errors::in_keyspace;
@@ -29,10 +29,10 @@ use tonic::{Request, Response, Status, Streaming};
 pub struct WatchService {
     node: NodeHandle,
     options: Arc<AuthOptions>,
-    /// The bound on one part of a fragmented answer.
-    part_bytes_max: usize,
+    /// Maximum size of one fragment of a response, in bytes.
+    fragment_bytes_max: usize,
     counters: Arc<Counters>,
-    /// Shared by the streams of this thread only, so nobody ever waits for it.
+    /// Shared only by the streams of this thread, so the lock is never contended.
     encodings: Arc<Mutex<Encodings>>,
 }
 
@@ -40,10 +40,10 @@ impl WatchService {
     pub fn new(
         node: NodeHandle,
         options: Arc<AuthOptions>,
-        part_bytes_max: usize,
+        fragment_bytes_max: usize,
         counters: Arc<Counters>,
     ) -> WatchService {
-        WatchService { node, options, part_bytes_max, counters, encodings: Arc::default() }
+        WatchService { node, options, fragment_bytes_max, counters, encodings: Arc::default() }
     }
 }
 
@@ -61,57 +61,58 @@ impl Watch for WatchService {
             hub,
             leader_lost: leader_lost(&self.node, request.metadata().as_ref()),
             requests: Some(request.into_inner()),
-            parts: VecDeque::new(),
-            part_bytes_max: self.part_bytes_max,
+            responses: VecDeque::new(),
+            fragment_bytes_max: self.fragment_bytes_max,
             counters: self.counters.clone(),
             encodings: self.encodings.clone(),
-            is_over: false,
+            is_finished: false,
         };
         Ok(Response::new(Box::pin(flat(unfold(session, Session::next)))))
     }
 }
 
-/// One watch stream.
+/// The state of one watch stream.
 struct Session {
     node: NodeHandle,
     options: Arc<AuthOptions>,
     credentials: Credentials,
     hub: WatchStream,
-    /// Resolves when the client should be told that there is no leader; never, if it did not ask.
+    /// Resolves when the stream must fail with "no leader". It never resolves unless the client
+    /// requires a leader.
     leader_lost: LeaderLost,
-    /// `None` once the client has said that it will ask for nothing more.
+    /// The client's requests, or `None` once the client has closed its side of the stream.
     requests: Option<Streaming<pb::WatchRequest>>,
-    /// Messages that the hub's last one has become and that wait to be sent.
-    parts: VecDeque<WatchFrame>,
-    part_bytes_max: usize,
+    /// Responses that are ready to be sent.
+    responses: VecDeque<WatchFrame>,
+    fragment_bytes_max: usize,
     counters: Arc<Counters>,
     encodings: Arc<Mutex<Encodings>>,
-    is_over: bool,
+    is_finished: bool,
 }
 
-/// Messages that are there together: a step for each of them would cost more than they do.
+/// A batch of responses. A separate async step for each would cost more than sending the response.
 type Item = Result<VecDeque<WatchFrame>, Status>;
 
 impl Session {
     async fn next(mut self) -> Option<(Item, Session)> {
         loop {
-            if !self.parts.is_empty() {
-                let parts = std::mem::take(&mut self.parts);
-                let bytes: usize = parts.iter().map(|part| part.events.len()).sum();
+            if !self.responses.is_empty() {
+                let responses = std::mem::take(&mut self.responses);
+                let bytes: usize = responses.iter().map(|response| response.events.len()).sum();
                 if bytes > 0
                     && let Some(at) = self.node.pace_bytes(bytes as u64)
                 {
                     self.node.sleep_until(at).await;
                 }
-                self.counters.sent(WATCH, parts.len() as u64);
-                return Some((Ok(parts), self));
+                self.counters.sent(WATCH, responses.len() as u64);
+                return Some((Ok(responses), self));
             }
-            if self.is_over {
+            if self.is_finished {
                 return None;
             }
             let step = {
                 let (hub, requests) = (&self.hub, &mut self.requests);
-                // Requests come first, but not while the client leaves unread what it asked for.
+                // Requests have priority, unless the client has left too many responses unread.
                 let takes_requests = !hub.is_full();
                 biased_select! {
                     request = async {
@@ -119,40 +120,41 @@ impl Session {
                             Some(requests) if takes_requests => requests.message().await,
                             _ => std::future::pending().await,
                         }
-                    } => Step::Asked(request),
-                    out = hub.next() => Step::Said(out),
+                    } => Step::ClientRequest(request),
+                    out = hub.next() => Step::HubOutput(out),
                     () = &mut self.leader_lost => Step::LeaderLost,
                 }
             };
             match step {
-                Step::Asked(Ok(Some(request))) => {
+                Step::ClientRequest(Ok(Some(request))) => {
                     self.counters.received(WATCH);
-                    self.ask(request).await;
+                    self.handle_request(request).await;
                 }
-                // The client will ask for nothing more; what it watches goes on, as in etcd.
-                Step::Asked(Ok(None)) => self.requests = None,
-                Step::Asked(Err(status)) => {
-                    self.is_over = true;
+                // The client has closed its side of the stream. As in etcd, its watchers continue.
+                Step::ClientRequest(Ok(None)) => self.requests = None,
+                Step::ClientRequest(Err(status)) => {
+                    self.is_finished = true;
                     return Some((Err(status), self));
                 }
                 Step::LeaderLost => {
-                    self.is_over = true;
+                    self.is_finished = true;
                     return Some((Err(ApiError::NoLeader.into()), self));
                 }
-                Step::Said(Some(out)) => self.say(out),
-                Step::Said(None) => {
-                    self.is_over = true;
+                Step::HubOutput(Some(out)) => self.queue_responses(out),
+                Step::HubOutput(None) => {
+                    self.is_finished = true;
                     return Some((Err(ApiError::Stopped.into()), self));
                 }
             }
         }
     }
 
-    async fn ask(&mut self, request: pb::WatchRequest) {
+    async fn handle_request(&mut self, request: pb::WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let create = create_from_proto(create);
-                // A start that no watcher can have is refused whoever asks, by the hub.
+                // The hub rejects a negative start revision for any caller, so no permission check
+                // is needed.
                 let refused = match create.start_revision {
                     ..0 => None,
                     _ => self.permits(&create.range).await.err(),
@@ -164,16 +166,16 @@ impl Session {
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.hub.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.hub.progress(),
-            // Something newer than this server: etcd ignores it as well.
+            // A request type that this server does not know. etcd ignores it too.
             None => {}
         }
     }
 
-    /// Whether the client may watch the range, as limits, users and roles are now: what it watches
-    /// already goes on, as in etcd.
+    /// Checks the watcher limit and the caller's permission for a new watcher. As in etcd, existing
+    /// watchers are not checked again. The error is the response to send.
     async fn permits(&mut self, range: &KeyRange) -> Result<(), WatchFrame> {
         let node = &self.node;
-        // No key is the first key there can be.
+        // An empty key stands for the smallest possible key.
         let first =
             if range.key.is_empty() { Bytes::from_static(b"\0") } else { range.key.clone() };
         let range = KeyRange { key: first, end: range.end.clone() };
@@ -193,7 +195,7 @@ impl Session {
                 watch_id: -1,
                 created: true,
                 canceled: true,
-                // As the Go library prints an error.
+                // This is how grpc-go formats an error.
                 cancel_reason: format!(
                     "rpc error: code = {} desc = {}",
                     CODE_NAMES[status.code() as usize],
@@ -204,36 +206,36 @@ impl Session {
         })
     }
 
-    /// Clients know by the order which of their requests an answer is to: what the hub has to say to
-    /// those before goes first.
+    /// Queues the rejection of a create request. Clients match responses to requests by their
+    /// order, so the hub's responses to earlier requests are queued first.
     fn refuse(&mut self, refused: WatchFrame) {
         loop {
             let said = self.hub.said();
             if said.is_empty() {
                 break;
             }
-            self.say(said);
+            self.queue_responses(said);
         }
-        self.parts.push_back(refused);
+        self.responses.push_back(refused);
     }
 
-    fn say(&mut self, out: Vec<WatchOut>) {
-        let part_bytes_max = self.part_bytes_max;
+    fn queue_responses(&mut self, out: Vec<WatchOut>) {
+        let fragment_bytes_max = self.fragment_bytes_max;
         let mut encodings = self.encodings.lock().unwrap_or_else(PoisonError::into_inner);
         let header = |revision| header(&self.node, revision);
         for out in out {
-            messages(out, header, &mut encodings, part_bytes_max, &mut self.parts);
+            messages(out, header, &mut encodings, fragment_bytes_max, &mut self.responses);
         }
     }
 }
 
-/// What the hub says, as the messages that etcd sends.
+/// Converts one output of the hub to the responses that etcd would send.
 fn messages(
     out: WatchOut,
     header: impl Fn(i64) -> pb::ResponseHeader,
     encodings: &mut Encodings,
-    part_bytes_max: usize,
-    parts: &mut VecDeque<WatchFrame>,
+    fragment_bytes_max: usize,
+    responses: &mut VecDeque<WatchFrame>,
 ) {
     let head = |watch_id, revision| WatchFrame {
         header: Some(header(revision)),
@@ -242,7 +244,7 @@ fn messages(
     };
     match out {
         WatchOut::Created { watch_id, revision } => {
-            parts.push_back(WatchFrame { created: true, ..head(watch_id, revision) });
+            responses.push_back(WatchFrame { created: true, ..head(watch_id, revision) });
         }
         WatchOut::Refused { reason, revision } => {
             let reason = match reason {
@@ -251,7 +253,7 @@ fn messages(
                 WatchRefusal::Compacted => "etcdserver: mvcc: required revision has been compacted",
                 WatchRefusal::TooMany => "quorate: too many watchers on this stream or member",
             };
-            parts.push_back(WatchFrame {
+            responses.push_back(WatchFrame {
                 created: true,
                 canceled: true,
                 cancel_reason: reason.to_string(),
@@ -259,26 +261,26 @@ fn messages(
             });
         }
         WatchOut::Canceled { watch_id, compact_revision, revision } => {
-            parts.push_back(WatchFrame {
+            responses.push_back(WatchFrame {
                 canceled: true,
                 compact_revision: compact_revision.unwrap_or(0),
                 ..head(watch_id, revision)
             });
         }
         WatchOut::Progress { watch_id, revision } => {
-            parts.push_back(head(watch_id, revision));
+            responses.push_back(head(watch_id, revision));
         }
         WatchOut::Events { watch_id, revision, batches, prev_kv, fragment } => {
             let events = encodings.of(&batches, prev_kv);
-            let bytes_max = if fragment { part_bytes_max } else { usize::MAX };
-            split(head(watch_id, revision), &events, bytes_max, parts);
+            let bytes_max = if fragment { fragment_bytes_max } else { usize::MAX };
+            split(head(watch_id, revision), &events, bytes_max, responses);
         }
     }
 }
 
 enum Step {
-    Asked(Result<Option<pb::WatchRequest>, Status>),
-    Said(Option<Vec<WatchOut>>),
+    ClientRequest(Result<Option<pb::WatchRequest>, Status>),
+    HubOutput(Option<Vec<WatchOut>>),
     LeaderLost,
 }
 
@@ -303,12 +305,12 @@ mod tests {
     use crate::types::reply::{Event, EventKind, KeyValue};
     use prost::Message as _;
 
-    fn told(out: WatchOut, part_bytes_max: usize) -> Vec<pb::WatchResponse> {
+    fn responses_for(out: WatchOut, fragment_bytes_max: usize) -> Vec<pb::WatchResponse> {
         let header = |revision| pb::ResponseHeader { member_id: 7, revision, ..Default::default() };
-        let mut parts = VecDeque::new();
-        messages(out, header, &mut Encodings::default(), part_bytes_max, &mut parts);
-        let decode = |part: WatchFrame| pb::WatchResponse::decode(&part.encode_to_vec()[..]);
-        parts.into_iter().map(|part| decode(part).expect("our own")).collect()
+        let mut responses = VecDeque::new();
+        messages(out, header, &mut Encodings::default(), fragment_bytes_max, &mut responses);
+        let decode = |response: WatchFrame| pb::WatchResponse::decode(&response.encode_to_vec()[..]);
+        responses.into_iter().map(|response| decode(response).expect("our own")).collect()
     }
 
     #[test]
@@ -351,12 +353,12 @@ mod tests {
                 pb::WatchResponse { header: at(6), watch_id: -1, ..empty() },
             ),
         ] {
-            assert_eq!(told(out, 100), [expected]);
+            assert_eq!(responses_for(out, 100), [expected]);
         }
     }
 
     #[test]
-    fn only_who_asked_for_fragments_gets_them() {
+    fn responses_are_fragmented_only_on_request() {
         let event = |key: &'static str| Event {
             kind: EventKind::Put,
             kv: KeyValue { key: key.into(), value: vec![0; 90].into(), ..KeyValue::default() },
@@ -374,10 +376,10 @@ mod tests {
             prev_kv: false,
             fragment,
         };
-        let whole = told(out(false), 100);
+        let whole = responses_for(out(false), 100);
         assert_eq!((whole.len(), whole[0].events.len(), whole[0].fragment), (1, 3, false));
-        let parts = told(out(true), 100);
-        let shapes: Vec<_> = parts.iter().map(|p| (p.events.len(), p.fragment)).collect();
+        let responses = responses_for(out(true), 100);
+        let shapes: Vec<_> = responses.iter().map(|p| (p.events.len(), p.fragment)).collect();
         assert_eq!(shapes, [(1, true), (1, true), (1, false)]);
     }
 

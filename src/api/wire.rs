@@ -1,7 +1,7 @@
-//! Encodings by hand, where the generated message tree would copy too much.
+//! Hand-written protobuf encoding, for responses where the generated types would copy too much.
 //!
-//! A change is encoded once, as the bytes of field 11 (`events`) of a `WatchResponse`, and every
-//! watcher that wants it sends those same bytes after a head of its own.
+//! An event is encoded once, as field 11 (`events`) of a `WatchResponse`. Every watcher of that
+//! event sends the same bytes after its own header fields.
 
 use super::proto::etcdserverpb::ResponseHeader;
 use crate::mvcc::watch::{EventRefs, Picked};
@@ -16,12 +16,13 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 const EVENTS_TAG: u32 = 11;
-/// `RangeResponse.kvs` and `DeleteRangeResponse.prev_kvs`.
+/// Field number of `RangeResponse.kvs`.
 pub const ENTRIES_TAG: u32 = 2;
+/// Field number of `DeleteRangeResponse.prev_kvs`.
 pub const DELETED_TAG: u32 = 3;
 
-/// A `WatchResponse` whose events are already encoded. It is only ever sent: decoding one skips
-/// everything (clients decode the generated `WatchResponse`).
+/// A `WatchResponse` whose events are already encoded. It is only for sending: decoding skips every
+/// field, and clients decode the generated `WatchResponse` instead.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WatchFrame {
     pub header: Option<ResponseHeader>,
@@ -31,7 +32,8 @@ pub struct WatchFrame {
     pub compact_revision: i64,
     pub cancel_reason: String,
     pub fragment: bool,
-    /// Encoded `events` fields, tags included, in order. Watchers of the same events share them.
+    /// The encoded `events` fields in order, including their tags. Watchers of the same events
+    /// share these bytes.
     pub events: Bytes,
 }
 
@@ -94,7 +96,7 @@ impl Message for WatchFrame {
     }
 }
 
-/// Appends one `events` field. `with_prev` says whether the watcher asked for the old pair.
+/// Appends one `events` field. `with_prev` is true if the watcher requested `prev_kv`.
 pub fn put_event(event: &Event, with_prev: bool, out: &mut BytesMut) {
     let prev = event.prev_kv.as_ref().filter(|_| with_prev);
     let kv_len = key_value_len(&event.kv, event.kv.value.len());
@@ -131,18 +133,20 @@ fn put_key_value(tag: u32, len: usize, kv: &KeyValue, out: &mut BytesMut) {
     put_int(6, kv.lease.0, out);
 }
 
-/// Appends a pair as one field, `ENTRIES_TAG` or `DELETED_TAG`.
+/// Appends a key-value pair as field `tag`, which is `ENTRIES_TAG` or `DELETED_TAG`.
 pub fn put_entry(tag: u32, kv: &KeyValue, out: &mut BytesMut) {
     put_key_value(tag, key_value_len(kv, kv.value.len()), kv, out);
 }
 
-/// How long such a field is, for an entry whose value is not at hand.
+/// Returns the number of bytes that `put_entry` would append for `kv` with a value of `value_len`
+/// bytes.
 pub fn entry_len(kv: &KeyValue, value_len: usize) -> usize {
     let len = key_value_len(kv, value_len);
     key_len(ENTRIES_TAG) + encoded_len_varint(len as u64) + len
 }
 
-/// `value_len` counts; the value itself may be elsewhere.
+/// Returns the encoded length of a `KeyValue`. It uses `value_len`, so `kv.value` need not be
+/// loaded.
 fn key_value_len(kv: &KeyValue, value_len: usize) -> usize {
     bytes_len(kv.key.len())
         + int_len(kv.create_revision)
@@ -152,7 +156,7 @@ fn key_value_len(kv: &KeyValue, value_len: usize) -> usize {
         + int_len(kv.lease.0)
 }
 
-// proto3: a field that is zero or empty is left out. All tags here fit one byte.
+// proto3 omits fields that are zero or empty. All tags here fit in one byte.
 
 fn put_bytes(tag: u32, value: &[u8], out: &mut BytesMut) {
     if !value.is_empty() {
@@ -177,11 +181,11 @@ fn int_len(value: i64) -> usize {
     if value == 0 { 0 } else { 1 + encoded_len_varint(value as u64) }
 }
 
-/// The events of one message, encoded one after the other.
+/// The events of one watch response, encoded back to back.
 #[derive(Clone, Debug, Default)]
 pub struct Encoded {
     bytes: Bytes,
-    /// Where each event ends in `bytes`.
+    /// The end offset of each event in `bytes`.
     ends: Arc<[usize]>,
 }
 
@@ -197,21 +201,22 @@ impl Encoded {
     }
 }
 
-/// Which events of a revision, without holding on to them: their address is theirs for as long as it is
-/// known here.
-type Share = (Weak<[Event]>, Picked);
+/// Identifies a selection of one revision's events without keeping them alive. The `Weak` prevents
+/// their address from being reused, so pointers can be compared.
+type EventsKey = (Weak<[Event]>, Picked);
 
-/// What a thread encoded last: the next message is often to another watcher of the same keys.
+/// Caches a thread's last encoded events, because the next response often goes to another watcher
+/// of the same keys.
 #[derive(Debug, Default)]
 pub struct Encodings {
-    last: Option<(Vec<Share>, bool, Encoded)>,
+    last: Option<(Vec<EventsKey>, bool, Encoded)>,
 }
 
-/// Larger messages are not kept.
+/// Maximum size of an encoding that is cached.
 const ENCODINGS_BYTES_MAX: usize = 4 << 20;
 
 impl Encodings {
-    /// What a message with these events carries.
+    /// Returns the encoding of the events in `batches`, from the cache if possible.
     pub fn of(&mut self, batches: &[EventRefs], with_prev: bool) -> Encoded {
         if let Some((last, last_with_prev, encoded)) = &self.last
             && (last.len(), *last_with_prev) == (batches.len(), with_prev)
@@ -222,26 +227,26 @@ impl Encodings {
             return encoded.clone();
         }
         let encoded = Encoded::new(batches, with_prev);
-        // Where nobody else holds the events, nobody will ask for them again.
+        // If no other watcher holds the events, the encoding will not be needed again.
         let is_shared = batches.iter().any(|refs| Arc::strong_count(&refs.events) > 1);
         self.last = (is_shared && encoded.bytes.len() <= ENCODINGS_BYTES_MAX).then(|| {
-            let share = |refs: &EventRefs| (Arc::downgrade(&refs.events), refs.picked.clone());
-            (batches.iter().map(share).collect(), with_prev, encoded.clone())
+            let events_key = |refs: &EventRefs| (Arc::downgrade(&refs.events), refs.picked.clone());
+            (batches.iter().map(events_key).collect(), with_prev, encoded.clone())
         });
         encoded
     }
 }
 
-/// Puts `events` after `head`, in as many messages as it takes to keep each within `bytes_max`.
-/// As in etcd, every message but the last is marked as a fragment, none is without an event, and
-/// a single event may exceed the bound.
+/// Appends responses to `out` that combine `head` with the encoded events, splitting the events to
+/// keep each response below `bytes_max`. As in etcd, every response but the last is marked as a
+/// fragment, each has at least one event, and a single event may exceed the limit.
 pub fn split(
     head: WatchFrame,
     Encoded { bytes, ends }: &Encoded,
     bytes_max: usize,
     out: &mut VecDeque<WatchFrame>,
 ) {
-    // What the marking as a fragment takes.
+    // The `fragment` flag takes two bytes.
     let head_bytes = head.encoded_len() + 2;
     if head_bytes + bytes.len() < bytes_max {
         out.push_back(WatchFrame { events: bytes.clone(), ..head });

@@ -3,7 +3,8 @@ use crate::codec::arbitrary;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-/// Makes of any txn one that passes the checks: with keys, and without what is to be ignored.
+/// Makes an arbitrary transaction valid: keys become non-empty, and ignored values and leases are
+/// cleared.
 fn checked(mut txn: TxnRequest) -> TxnRequest {
     let add_key = |key: &mut Bytes| *key = [&b"k"[..], &key[..]].concat().into();
     txn.compare.iter_mut().for_each(|compare| add_key(&mut compare.range.key));
@@ -33,7 +34,7 @@ proptest! {
     fn requests_survive_the_round_trip(txn in arbitrary::txn(), range in arbitrary::range(),
         put in arbitrary::put(), prev_kv in any::<bool>())
     {
-        // One of each kind in any case.
+        // Include at least one operation of each kind.
         let delete = DeleteRangeRequest { range: range.range.clone(), prev_kv };
         let delete = RequestOp::DeleteRange(delete);
         let mut txn = txn;
@@ -85,7 +86,7 @@ fn a_txn_is_checked_level_by_level() {
         pb::TxnRequest { success: vec![pb::RequestOp { request: None }], ..Default::default() };
     assert_eq!(txn_from_proto(nothing_in_it, 9), Err(ApiError::KeyNotFound));
 
-    // Nested levels get what their parents left.
+    // A nested level gets its parent's remaining budget of operations.
     let nest = |inner: pb::TxnRequest, width: usize| pb::TxnRequest {
         success: std::iter::once(op(Request::RequestTxn(inner)))
             .chain((1..width).map(|_| op(Request::RequestPut(put("k")))))
@@ -116,7 +117,7 @@ fn an_operand_counts_only_when_the_target_names_it() {
     assert_eq!(compare_from_proto(compare).target, CompareTarget::Mod(0));
     let unknown = pb::Compare { target: 77, ..pb::Compare::default() };
     assert_eq!(compare_from_proto(unknown).target, CompareTarget::Unknown);
-    // An unknown result holds; of values, only where there is a key.
+    // A compare with an unknown result succeeds. A value compare also needs the key to exist.
     let unknown = pb::Compare { target: 1, result: 7, ..pb::Compare::default() };
     assert_eq!(compare_from_proto(unknown).target, CompareTarget::Unknown);
     let unknown = compare_from_proto(pb::Compare { target: 3, result: 7, ..Default::default() });

@@ -1,10 +1,10 @@
-//! An RPC's answer: gRPC frames and trailers to JSON and an HTTP status.
+//! Converts an RPC's response from gRPC frames and trailers to JSON and an HTTP status.
 
 use super::super::front::CountedBody;
 use super::super::naming::{LEFT_OUT_HEADER, MISSING_HEADER};
 use super::super::unfold::unfold;
 use super::writer::Writer;
-use super::{METADATA_PREFIX, Once, Pieces, json};
+use super::{METADATA_PREFIX, Once, StreamBody, json};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
 use std::future::poll_fn;
@@ -14,54 +14,54 @@ use tonic::codegen::Body as _;
 use tonic::codegen::http::{HeaderName, HeaderValue, Response, header};
 use tonic::{Code, Status};
 
-/// Longer messages are not held: they are written as they come.
-const HELD_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a unary message that is buffered. Larger messages are converted as they arrive.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
-/// The answer of an RPC with one message.
+/// Converts the response of a unary RPC.
 pub async fn unary(
     response: Response<CountedBody>,
     kind: &MessageDescriptor,
 ) -> Result<Response<TonicBody>, Status> {
     let mut messages = Messages::new(response);
     if let Some(length) = messages.length().await?
-        && length > HELD_BYTES_MAX
+        && length > BUFFERED_BYTES_MAX
     {
-        messages.waiting.advance(HEAD_BYTES);
+        messages.buffer.advance(PREFIX_BYTES);
         let state = Some((messages, Writer::new(kind.clone(), length, "")));
-        return Ok(head(200, TonicBody::new(Pieces(unfold(state, long)))));
+        return Ok(json_response(200, TonicBody::new(StreamBody(unfold(state, next_chunk)))));
     }
     let message = messages.next().await?;
     let message =
         message.ok_or_else(|| Status::internal("the gRPC response contains no message"))?;
-    // The status comes after the message.
+    // Read the trailers too, because the status follows the message.
     messages.next().await?;
-    Ok(page(200, json::from_message(kind, message, "", "")?.into()))
+    Ok(buffered_response(200, json::from_message(kind, message, "", "")?.into()))
 }
 
-type Long = Option<(Messages, Writer)>;
+type LargeMessageState = Option<(Messages, Writer)>;
 
-/// The next piece of a long message. What fails now can only end the connection: its status has been
-/// sent.
-async fn long(state: Long) -> Option<(Result<Bytes, Status>, Long)> {
+/// Returns the next JSON chunk of a large message. The HTTP status has already been sent, so an
+/// error can only close the connection.
+async fn next_chunk(state: LargeMessageState) -> Option<(Result<Bytes, Status>, LargeMessageState)> {
     let (mut messages, mut writer) = state?;
     loop {
-        if let Err(status) = writer.write(&mut messages.waiting) {
+        if let Err(status) = writer.write(&mut messages.buffer) {
             return Some((Err(status), None));
         }
         let text = writer.take();
         if !text.is_empty() {
             return Some((Ok(text.into()), Some((messages, writer))));
         }
-        match messages.ended.take() {
-            Some(status) if status.code() == Code::Ok && writer.is_over() => return None,
+        match messages.final_status.take() {
+            Some(status) if status.code() == Code::Ok && writer.is_finished() => return None,
             Some(status) => return Some((Err(status), None)),
             None => messages.read().await,
         }
     }
 }
 
-/// The answer of an RPC with as many messages as it likes: a line for each. It begins with the
-/// first of them, whose absence may be an error with a status of its own.
+/// Converts the response of a streaming RPC to one line per message. It waits for the first
+/// message, because an error before that message determines the HTTP status.
 pub async fn stream(
     response: Response<CountedBody>,
     kind: MessageDescriptor,
@@ -72,9 +72,9 @@ pub async fn stream(
     });
     let mut messages = Messages::new(response);
     let first = match line(&mut messages, &kind).await {
-        Ok(None) => return page(200, Bytes::new()),
+        Ok(None) => return buffered_response(200, Bytes::new()),
         Ok(Some(first)) => first,
-        Err(status) => return page(json::http_status(status.code()), error_line(&status)),
+        Err(status) => return buffered_response(json::http_status(status.code()), error_line(&status)),
     };
     let state = Some((Some(first), messages, kind));
     let lines = unfold(state, |state| async move {
@@ -88,7 +88,7 @@ pub async fn stream(
             Err(status) => Some((Ok(error_line(&status)), None)),
         }
     });
-    let mut response = head(200, TonicBody::new(Pieces(lines)));
+    let mut response = json_response(200, TonicBody::new(StreamBody(lines)));
     response.headers_mut().extend(metadata.into_iter().flatten());
     response
 }
@@ -102,9 +102,9 @@ fn error_line(status: &Status) -> Bytes {
     format!("{{\"error\":{}}}\n", json::from_status(status)).into()
 }
 
-/// What is answered instead of a message.
+/// Builds the JSON error response for `status`.
 pub fn refusal(status: &Status) -> Response<TonicBody> {
-    let mut response = page(json::http_status(status.code()), json::from_status(status).into());
+    let mut response = buffered_response(json::http_status(status.code()), json::from_status(status).into());
     if status.code() == Code::Unauthenticated
         && let Ok(why) = HeaderValue::from_str(status.message())
     {
@@ -113,57 +113,58 @@ pub fn refusal(status: &Status) -> Response<TonicBody> {
     response
 }
 
-fn page(status: u16, text: Bytes) -> Response<TonicBody> {
-    head(status, TonicBody::new(Once(Some(text))))
+fn buffered_response(status: u16, text: Bytes) -> Response<TonicBody> {
+    json_response(status, TonicBody::new(Once(Some(text))))
 }
 
-fn head(status: u16, body: TonicBody) -> Response<TonicBody> {
+fn json_response(status: u16, body: TonicBody) -> Response<TonicBody> {
     let mut response = Response::new(body);
     *response.status_mut() = status.try_into().expect("a status of the table");
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    // grpc-gateway hands the answer's metadata on.
+    // grpc-gateway passes the gRPC response's metadata on as headers.
     let name = HeaderName::from_static("grpc-metadata-content-type");
     headers.insert(name, HeaderValue::from_static("application/grpc"));
     response
 }
 
-/// What stands before a message: whether it is compressed, and how long it is.
-const HEAD_BYTES: usize = 5;
+/// Length of the gRPC message prefix: a compression flag and a four-byte length.
+const PREFIX_BYTES: usize = 5;
 
-/// The messages of an answer, in order.
+/// Splits a gRPC response body into messages.
 struct Messages {
     body: CountedBody,
-    /// Received and not yet a message.
-    waiting: BytesMut,
-    /// How the answer ended, where that was said before any message.
-    ended: Option<Status>,
+    /// Received bytes that have not been returned as a message yet.
+    buffer: BytesMut,
+    /// The response's final status, once it has arrived in the headers or trailers.
+    final_status: Option<Status>,
 }
 
 impl Messages {
     fn new(response: Response<CountedBody>) -> Messages {
-        let ended = Status::from_header_map(response.headers());
-        Messages { body: response.into_body(), waiting: BytesMut::new(), ended }
+        let final_status = Status::from_header_map(response.headers());
+        Messages { body: response.into_body(), buffer: BytesMut::new(), final_status }
     }
 
-    /// The next message; `None` after a good end.
+    /// Returns the next message, or `None` if the response ended successfully.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(length) = self.length().await? else { return Ok(None) };
-        while self.waiting.len() < HEAD_BYTES + length {
-            if let Some(status) = self.ended.take() {
+        while self.buffer.len() < PREFIX_BYTES + length {
+            if let Some(status) = self.final_status.take() {
                 return Err(status);
             }
             self.read().await;
         }
-        self.waiting.advance(HEAD_BYTES);
-        Ok(Some(self.waiting.split_to(length).freeze()))
+        self.buffer.advance(PREFIX_BYTES);
+        Ok(Some(self.buffer.split_to(length).freeze()))
     }
 
-    /// How long the next message is, without taking its head; `None` after a good end.
+    /// Returns the next message's length without consuming its prefix, or `None` if the response
+    /// ended successfully.
     async fn length(&mut self) -> Result<Option<usize>, Status> {
         loop {
             if let Some((&[compressed, a, b, c, d], _)) =
-                self.waiting.split_first_chunk::<HEAD_BYTES>()
+                self.buffer.split_first_chunk::<PREFIX_BYTES>()
             {
                 if compressed != 0 {
                     let text = "the gRPC response is compressed, but compression was not requested";
@@ -171,7 +172,7 @@ impl Messages {
                 }
                 return Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize));
             }
-            match &self.ended {
+            match &self.final_status {
                 Some(status) if status.code() == Code::Ok => return Ok(None),
                 Some(status) => return Err(status.clone()),
                 None => self.read().await,
@@ -179,21 +180,21 @@ impl Messages {
         }
     }
 
-    /// Waits for the next bytes, or for the end.
+    /// Waits for more bytes or for the final status.
     async fn read(&mut self) {
         let body = &mut self.body;
         match poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
             Some(Ok(frame)) => match frame.into_data() {
-                Ok(data) => self.waiting.put(data),
+                Ok(data) => self.buffer.put(data),
                 Err(frame) => {
                     let trailers = frame.into_trailers().unwrap_or_default();
-                    self.ended = Status::from_header_map(&trailers);
+                    self.final_status = Status::from_header_map(&trailers);
                 }
             },
-            Some(Err(status)) => self.ended = Some(status),
-            // As gRPC clients see it.
+            Some(Err(status)) => self.final_status = Some(status),
+            // gRPC clients report missing trailers with this error.
             None => {
-                self.ended =
+                self.final_status =
                     Some(Status::internal("server closed the stream without sending trailers"));
             }
         }

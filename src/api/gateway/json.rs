@@ -1,4 +1,4 @@
-//! Messages to JSON and back, and errors as grpc-gateway writes them.
+//! Converts messages to and from JSON, and formats errors as grpc-gateway does.
 
 use super::writer::Writer;
 use bytes::{Bytes, BytesMut};
@@ -7,12 +7,12 @@ use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor}
 use serde_json::Value;
 use tonic::{Code, Status};
 
-/// One JSON text as an encoded message. Whatever stands behind the first value is ignored.
+/// Converts JSON to an encoded protobuf message. Anything after the first JSON value is ignored.
 pub fn to_message(kind: &MessageDescriptor, text: &[u8]) -> Result<Vec<u8>, Status> {
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let mut json = serde_json::Deserializer::from_slice(text);
     let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut json, &options);
-    // Rare, so other requests do not pay for it.
+    // Line breaks in base64 are rare, so they are handled only after a first attempt has failed.
     let message = message.or_else(|error| {
         let has_line_break = text.windows(2).any(|pair| matches!(pair, b"\\n" | b"\\r"));
         let mut values = serde_json::Deserializer::from_slice(text).into_iter::<Value>();
@@ -43,8 +43,8 @@ fn unwrap_base64(kind: &Kind, value: &mut Value) {
     }
 }
 
-/// An encoded message as JSON, after and before some text of the caller's. As etcd sets its
-/// marshaller up: 64-bit integers as text, enums by name, fields as in the .proto files.
+/// Converts an encoded message to JSON, enclosed in `before` and `after`. As in etcd, 64-bit
+/// integers are strings, enums are written by name, and field names are as in the .proto files.
 pub fn from_message(
     kind: &MessageDescriptor,
     message: Bytes,
@@ -53,7 +53,7 @@ pub fn from_message(
 ) -> Result<Vec<u8>, Status> {
     let mut writer = Writer::new(kind.clone(), message.len(), before);
     writer.write(&mut BytesMut::from(message))?;
-    if !writer.is_over() {
+    if !writer.is_finished() {
         return Err(Status::internal("the gRPC response is truncated"));
     }
     let mut text = writer.take();
@@ -61,7 +61,8 @@ pub fn from_message(
     Ok(text)
 }
 
-/// An error as JSON: a google.rpc.Status, whose empty `details` are left out like anything empty.
+/// Formats an error as a `google.rpc.Status` in JSON. Empty fields, including `details`, are
+/// omitted.
 pub fn from_status(status: &Status) -> String {
     let mut fields = serde_json::Map::new();
     if status.code() != Code::Ok {
@@ -73,7 +74,7 @@ pub fn from_status(status: &Status) -> String {
     serde_json::Value::Object(fields).to_string()
 }
 
-/// The HTTP status that stands for a code.
+/// Returns the HTTP status for a gRPC code.
 pub fn http_status(code: Code) -> u16 {
     match code {
         Code::Ok => 200,
@@ -165,7 +166,7 @@ mod tests {
             let refused = request::<pb::RangeRequest>("/v3/kv/range", text);
             assert!(refused.is_err(), "{text}: {refused:?}");
         }
-        // Deeper than any request needs to be.
+        // This is nested more deeply than any real request.
         let deep = r#"{"success":[{"request_txn":"#.repeat(500);
         assert!(request::<pb::TxnRequest>("/v3/kv/txn", &deep).is_err());
         let both = r#"{"success":[{"request_put":{},"request_range":{}}]}"#;
@@ -206,7 +207,7 @@ mod tests {
             answer("/v3/maintenance/hashkv", &hash),
             "<{\"hash\":4,\"compact_revision\":\"-1\"}>"
         );
-        // A field of a oneof and a message are there although they are empty.
+        // An empty message in a oneof field is still written.
         let op = pb::ResponseOp {
             response: Some(pb::response_op::Response::ResponseRange(Default::default())),
         };

@@ -1,20 +1,22 @@
-//! The JSON gateway: every RPC a second time, as an HTTP POST with JSON in and out.
+//! The JSON gateway, which exposes the RPCs as HTTP POST requests with JSON bodies.
 //!
 //! ```text
-//! POST /v3/kv/put {"key":"Zm9v"}     paths: which RPC
-//!   -> a message of its input type   json: by the descriptors of `proto`
-//!   -> a gRPC request                request: frames, one for each JSON text
+//! POST /v3/kv/put {"key":"Zm9v"}     paths: finds the RPC
+//!   -> a message of its input type   json: converts with the descriptors in `proto`
+//!   -> a gRPC request                request: one gRPC frame per JSON value
 //!   -> Front::rpc                    the same admission, checks and counters as for gRPC
-//!   <- frames, trailers              answer: to JSON (writer), an error to its HTTP status
+//!   <- frames, trailers              answer: messages to JSON (writer), errors to HTTP statuses
 //! ```
 //!
-//! One handler serves every path: it knows no message by name. The shapes are those of
-//! grpc-gateway as etcd 3.6 sets it up: field names as in the .proto files (lowerCamelCase is
-//! understood too), 64-bit integers as strings, bytes as base64, enums by name, fields that are
-//! zero left out, unknown fields ignored; a stream is a line of `{"result":...}` for each message
-//! and `{"error":...}` where it fails.
+//! One handler serves every path, without code for specific messages. The JSON format is that of
+//! grpc-gateway as etcd 3.6 configures it:
 //!
-//! What it does not do: WebSockets, and the trailing metadata of an answer.
+//! - Field names are as in the .proto files. lowerCamelCase is also accepted.
+//! - 64-bit integers are strings, bytes are base64, and enums are written by name.
+//! - Fields that are zero are omitted, and unknown fields are ignored.
+//! - A stream has one `{"result":...}` line per message, and an `{"error":...}` line if it fails.
+//!
+//! WebSockets and trailing response metadata are not supported.
 
 mod answer;
 mod json;
@@ -36,24 +38,24 @@ use tonic::body::Body as TonicBody;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, header};
 use tonic::codegen::tokio_stream::Stream;
 
-/// Whether a path is the gateway's to answer, be it known or not.
+/// Returns whether a path has one of the gateway's prefixes, even if it matches no route.
 pub fn owns(path: &str) -> bool {
     path.starts_with("/v3/") || path.starts_with("/v3beta/")
 }
 
 pub async fn answer(front: Front, request: Request<TonicBody>) -> Response<TonicBody> {
-    match relay(front, request).await {
+    match call_rpc(front, request).await {
         Ok(response) => response,
         Err(status) => answer::refusal(&status),
     }
 }
 
-/// What is answered instead of a message.
+/// Builds the JSON error response for `status`.
 pub fn refusal(status: &Status) -> Response<TonicBody> {
     answer::refusal(status)
 }
 
-async fn relay(front: Front, request: Request<TonicBody>) -> Result<Response<TonicBody>, Status> {
+async fn call_rpc(front: Front, request: Request<TonicBody>) -> Result<Response<TonicBody>, Status> {
     let route = paths::find(request.uri().path()).ok_or_else(|| Status::not_found("Not Found"))?;
     if request.method() != Method::POST {
         return Err(Status::unimplemented("Method Not Allowed"));
@@ -61,11 +63,12 @@ async fn relay(front: Front, request: Request<TonicBody>) -> Result<Response<Ton
     let (head, body) = request.into_parts();
     let mut requests = Requests::new(body, route.input.clone(), front.message_bytes_max());
     let kind = RPCS[route.rpc].kind;
-    // The first message is read before anything is asked: what is no JSON is refused whole.
+    // Read the first message before calling the RPC, so that invalid JSON fails the whole request.
     let body = match (kind, requests.next().await?) {
         (Kind::BidiStream, Some(first)) => requests.stream(first),
         (Kind::BidiStream, None) => TonicBody::empty(),
-        // As in grpc-gateway an empty body is an empty message, and what follows it is not read.
+        // As in grpc-gateway, an empty body is an empty message, and anything after the first
+        // message is ignored.
         (_, first) => TonicBody::new(Once(Some(first.unwrap_or(request::EMPTY)))),
     };
     let response = front.rpc(grpc_request(route, &head.headers, body), None).await;
@@ -77,26 +80,27 @@ async fn relay(front: Front, request: Request<TonicBody>) -> Result<Response<Ton
     }
 }
 
-/// Metadata that the client wants to reach the service has this prefix, save for its token.
+/// Prefix of the HTTP headers that are passed to the service as gRPC metadata. `Authorization`
+/// needs no prefix.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// The request as gRPC. No extension of the client's request goes along: a certificate that its
-/// connection was made with names nobody here.
-fn grpc_request(route: &Route, asked: &HeaderMap, body: TonicBody) -> Request<TonicBody> {
+/// Builds the gRPC request. The client request's extensions are not copied, so a client certificate
+/// does not identify a user through the gateway.
+fn grpc_request(route: &Route, client_headers: &HeaderMap, body: TonicBody) -> Request<TonicBody> {
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
     *request.uri_mut() = RPCS[route.rpc].path.parse().expect("a path of the table");
     let headers = request.headers_mut();
-    for (name, value) in asked {
+    for (name, value) in client_headers {
         let inner = name.as_str().strip_prefix(METADATA_PREFIX);
-        // What gRPC itself says by headers is not the client's to say.
+        // The client may not set the headers of the gRPC protocol itself.
         let inner = inner.filter(|inner| !inner.starts_with("grpc-") && *inner != "content-type");
         if let Some(Ok(inner)) = inner.map(HeaderName::try_from) {
             headers.append(inner, value.clone());
         }
     }
     for name in [header::AUTHORIZATION, HeaderName::from_static("grpc-timeout")] {
-        if let Some(value) = asked.get(&name) {
+        if let Some(value) = client_headers.get(&name) {
             headers.insert(name, value.clone());
         }
     }
@@ -104,7 +108,7 @@ fn grpc_request(route: &Route, asked: &HeaderMap, body: TonicBody) -> Request<To
     request
 }
 
-/// A body of one piece.
+/// A body that consists of a single chunk.
 struct Once(Option<Bytes>);
 
 impl http_body::Body for Once {
@@ -125,10 +129,10 @@ impl http_body::Body for Once {
     }
 }
 
-/// A body of as many pieces as a stream has items. An error ends the connection.
-struct Pieces<S>(S);
+/// A body with one chunk per item of a stream. An error closes the connection.
+struct StreamBody<S>(S);
 
-impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> http_body::Body for Pieces<S> {
+impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> http_body::Body for StreamBody<S> {
     type Data = Bytes;
     type Error = Status;
 
@@ -136,6 +140,6 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> http_body::Body for Pieces
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.0).poll_next(cx).map(|piece| piece.map(|piece| piece.map(Frame::data)))
+        Pin::new(&mut self.0).poll_next(cx).map(|chunk| chunk.map(|chunk| chunk.map(Frame::data)))
     }
 }

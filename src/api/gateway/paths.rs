@@ -1,4 +1,5 @@
-//! Which RPC is behind which path. The table is etcd's; a test holds that no RPC was forgotten.
+//! Maps the gateway's paths to RPCs. The paths are etcd's, and a test checks that no RPC is
+//! missing.
 
 use super::super::rpcs::{self, RPCS};
 use crate::api::proto::DESCRIPTORS;
@@ -8,15 +9,16 @@ use std::sync::LazyLock;
 /// One path of the gateway.
 #[derive(Debug)]
 pub struct Route {
-    /// Without the version in front.
+    /// The path without its version prefix.
     tail: &'static str,
-    /// Where the RPC is in `RPCS`.
+    /// The RPC's index in `RPCS`.
     pub rpc: usize,
     pub input: MessageDescriptor,
     pub output: MessageDescriptor,
 }
 
-/// `/v3/` in front of each. `/v3beta/` means the same, as in etcd.
+/// Each gateway path and its RPC. The paths follow the prefix `/v3/`, or, as in etcd, its alias
+/// `/v3beta/`.
 const PATHS: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
@@ -83,7 +85,7 @@ const PATHS: &[(&str, &str)] = &[
     ("upgrade/finalize", "/quorate.Upgrade/Finalize"),
 ];
 
-/// Every message and service of `proto/`.
+/// Returns the descriptors of all messages and services in `proto/`.
 pub fn descriptors() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
         DescriptorPool::decode(DESCRIPTORS).expect("descriptors of our own build")
@@ -103,7 +105,7 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     PATHS.iter().map(route).collect()
 });
 
-/// The route of a request's path.
+/// Returns the route for a request path.
 pub fn find(path: &str) -> Option<&'static Route> {
     let tail = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
     ROUTES.iter().find(|route| route.tail == tail)

@@ -1,10 +1,10 @@
-//! A request's body: JSON texts, one after the other, to gRPC frames.
+//! Converts a request body, which is a sequence of JSON objects, to gRPC frames.
 //!
-//! A text ends where its braces do, so a client may send several on one connection, with or
-//! without line breaks between them, whenever it likes. What waits for its end is bounded.
+//! An object ends at its closing brace, so a client may send several on one connection at any time,
+//! with or without line breaks between them. The size of an incomplete object is limited.
 
 use super::super::unfold::unfold;
-use super::{Pieces, json};
+use super::{StreamBody, json};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
 use std::future::poll_fn;
@@ -13,22 +13,22 @@ use tonic::body::Body as TonicBody;
 use tonic::codegen::Body as _;
 use tonic::{Code, Status};
 
-/// Base64 makes four bytes of three, and escapes or names take some more: a text twice as long as
-/// the largest message is too large for certain.
+/// Limit on a JSON request's size, as a multiple of the maximum message size. Base64 adds a third,
+/// and escapes and field names add some more, so JSON of twice that size is certainly too large.
 const JSON_TO_MESSAGE: usize = 2;
 
-/// So much of a body that is refused is still read.
+/// Maximum number of bytes that are read and discarded from a rejected body.
 const DISCARDED_BYTES_MAX: usize = 64 << 20;
 
-/// The messages that a client sends.
+/// Reads a client's request messages from a JSON body.
 pub struct Requests {
     body: TonicBody,
     kind: MessageDescriptor,
-    /// Received and not yet a message.
-    waiting: BytesMut,
-    end: End,
+    /// Received bytes that have not been converted to a message yet.
+    buffer: BytesMut,
+    scanner: ObjectScanner,
     text_bytes_max: usize,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl Requests {
@@ -36,50 +36,50 @@ impl Requests {
         Requests {
             body,
             kind,
-            waiting: BytesMut::new(),
-            end: End::default(),
+            buffer: BytesMut::new(),
+            scanner: ObjectScanner::default(),
             text_bytes_max: message_bytes_max.saturating_mul(JSON_TO_MESSAGE),
-            is_over: false,
+            is_finished: false,
         }
     }
 
-    /// The next message as a gRPC frame; `None` once the client has said all.
+    /// Returns the next message as a gRPC frame, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(length) = self.end.find(&self.waiting) {
-                let text = self.waiting.split_to(length);
+            if let Some(length) = self.scanner.find(&self.buffer) {
+                let text = self.buffer.split_to(length);
                 return frame(&json::to_message(&self.kind, &text)?).map(Some);
             }
-            if self.waiting.len() > self.text_bytes_max {
+            if self.buffer.len() > self.text_bytes_max {
                 return Err(self.too_large().await);
             }
-            if !self.is_over {
+            if !self.is_finished {
                 match self.read().await? {
-                    Some(data) => self.waiting.put(data),
-                    None => self.is_over = true,
+                    Some(data) => self.buffer.put(data),
+                    None => self.is_finished = true,
                 }
                 continue;
             }
-            let text = std::mem::take(&mut self.waiting);
+            let text = std::mem::take(&mut self.buffer);
             if text.trim_ascii().is_empty() {
                 return Ok(None);
             }
-            // No object, or none that ends: the parser says what is wrong with it.
+            // The remaining bytes are not a complete object. Let the parser report the error.
             return frame(&json::to_message(&self.kind, &text)?).map(Some);
         }
     }
 
-    /// The next bytes of the body; `None` at its end.
+    /// Returns the next bytes of the body, or `None` at its end.
     async fn read(&mut self) -> Result<Option<Bytes>, Status> {
         let body = &mut self.body;
         loop {
             match poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
-                // Trailers say nothing here.
+                // Request trailers are ignored.
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => return Ok(Some(data)),
                     Err(_) => continue,
                 },
-                // What came was no request, or ended within one.
+                // The HTTP body was malformed or truncated.
                 Some(Err(status)) if matches!(status.code(), Code::Unknown | Code::Internal) => {
                     return Err(Status::invalid_argument(status.message()));
                 }
@@ -89,10 +89,10 @@ impl Requests {
         }
     }
 
-    /// The refusal of a text that is too long. The rest is read and forgotten: a client that is
-    /// still sending when the connection ends would not get to read why.
+    /// Returns the error for an oversized request, after reading and discarding the remaining body.
+    /// A client that is still sending when the connection closes would never see the error.
     async fn too_large(&mut self) -> Status {
-        let mut size = std::mem::take(&mut self.waiting).len();
+        let mut size = std::mem::take(&mut self.buffer).len();
         while size < DISCARDED_BYTES_MAX
             && let Ok(Some(data)) = self.read().await
         {
@@ -104,21 +104,21 @@ impl Requests {
         ))
     }
 
-    /// All messages as the body of a gRPC request, of which `first` was read already. The body
-    /// ends at a text that is no message.
+    /// Returns a gRPC request body with `first`, which was already read, followed by the remaining
+    /// messages. The body ends at the first invalid message.
     pub fn stream(self, first: Bytes) -> TonicBody {
-        let pieces = unfold((Some(first), self), |(first, mut requests)| async move {
-            let piece = match first {
+        let chunks = unfold((Some(first), self), |(first, mut requests)| async move {
+            let chunk = match first {
                 Some(first) => first,
                 None => requests.next().await.ok()??,
             };
-            Some((Ok(piece), (None, requests)))
+            Some((Ok(chunk), (None, requests)))
         });
-        TonicBody::new(Pieces(pieces))
+        TonicBody::new(StreamBody(chunks))
     }
 }
 
-/// A message with gRPC's head: not compressed, so long.
+/// Prepends the gRPC prefix to a message: the "uncompressed" flag and the length.
 fn frame(message: &[u8]) -> Result<Bytes, Status> {
     let length = u32::try_from(message.len())
         .map_err(|_| Status::resource_exhausted("grpc: received message larger than max"))?;
@@ -129,22 +129,23 @@ fn frame(message: &[u8]) -> Result<Bytes, Status> {
     Ok(frame.freeze())
 }
 
-/// The frame of a message without fields: the head alone.
+/// The frame of an empty message, which is only the prefix.
 pub const EMPTY: Bytes = Bytes::from_static(&[0; 5]);
 
-/// Looks for the end of the first JSON object. Each byte is looked at once, however the pieces
-/// arrive.
+/// Finds the end of the first JSON object in a growing buffer. Each byte is scanned once, however
+/// the input is chunked.
 #[derive(Debug, Default)]
-struct End {
+struct ObjectScanner {
     seen: usize,
     depth: usize,
     in_string: bool,
     is_escaped: bool,
 }
 
-impl End {
-    /// How long the first object of `text` is. `text` must begin with what was seen at the call
-    /// before; after an end it begins anew.
+impl ObjectScanner {
+    /// Returns the length of the first object in `text`, if that object is complete. `text` must
+    /// start with the bytes from the previous call. After finding an object, the scanner starts
+    /// again at offset 0.
     fn find(&mut self, text: &[u8]) -> Option<usize> {
         for (at, &byte) in text.iter().enumerate().skip(self.seen) {
             self.seen = at + 1;
@@ -155,7 +156,7 @@ impl End {
                 _ if self.in_string => {}
                 b'{' | b'[' => self.depth += 1,
                 b'}' | b']' if self.depth <= 1 => {
-                    *self = End::default();
+                    *self = ObjectScanner::default();
                     return Some(at + 1);
                 }
                 b'}' | b']' => self.depth -= 1,
@@ -178,11 +179,11 @@ mod tests {
         runtime.block_on(future)
     }
 
-    /// Every message of a body that arrives in pieces of `size` bytes.
+    /// Returns all messages of a body that arrives in chunks of `size` bytes.
     fn read(text: &str, size: usize) -> Result<Vec<Bytes>, Status> {
-        let pieces: Vec<Result<Bytes, Status>> =
-            text.as_bytes().chunks(size).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
-        let body = TonicBody::new(Pieces(tonic::codegen::tokio_stream::iter(pieces)));
+        let chunks: Vec<Result<Bytes, Status>> =
+            text.as_bytes().chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
+        let body = TonicBody::new(StreamBody(tonic::codegen::tokio_stream::iter(chunks)));
         let kind = paths::find("/v3/lease/keepalive").expect("a route").input.clone();
         let mut requests = Requests::new(body, kind, 1000);
         let mut found = Vec::new();
@@ -227,7 +228,7 @@ mod tests {
         let status = read(&long, 1000).expect_err("too long");
         assert_eq!(status.code(), Code::ResourceExhausted);
         assert!(status.message().starts_with("grpc: received message larger than max (3006 vs."));
-        // As long, but of many messages.
+        // A body above the size limit is accepted if it consists of many small messages.
         let many = "{\"ID\":7}".repeat(1000);
         assert_eq!(ids(&many).expect("fine").len(), 1000);
     }

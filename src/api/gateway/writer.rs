@@ -1,7 +1,8 @@
-//! A message to JSON while its bytes arrive: no more of it is held than its longest value.
+//! Converts a protobuf message to JSON incrementally, buffering no more than its longest value.
 //!
-//! What is on the wire is what there is: our encoder leaves out fields that are zero, as
-//! grpc-gateway does, and writes them in the order of their numbers, the elements of a list together.
+//! The writer emits exactly the fields that are on the wire. It relies on the server's encoder,
+//! which omits fields that are zero, as grpc-gateway does, writes fields in the order of their
+//! numbers, and keeps the elements of a repeated field together.
 
 use bytes::{Buf as _, BytesMut};
 use prost_reflect::{Kind, MessageDescriptor};
@@ -9,43 +10,43 @@ use std::io::Write as _;
 use tonic::Status;
 
 pub struct Writer {
-    /// From the outermost message to the one being written.
+    /// The stack of open messages, from the outermost to the one being written.
     open: Vec<Open>,
     text: Vec<u8>,
 }
 
 struct Open {
     kind: MessageDescriptor,
-    /// Bytes of it that have not come yet.
+    /// Bytes of the message that have not been consumed yet.
     left: usize,
-    /// The list whose elements are being written.
+    /// The number of the repeated field whose elements are being written.
     list: Option<u32>,
     is_empty: bool,
 }
 
-/// A field's value, unless that is a message.
+/// The value of a field that is not a message.
 enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
 impl Writer {
-    /// For one message of `length` bytes, after some text of the caller's.
+    /// Creates a writer for one message of `length` bytes. The output starts with `before`.
     pub fn new(kind: MessageDescriptor, length: usize, before: &str) -> Writer {
         let mut text = before.as_bytes().to_vec();
         text.push(b'{');
         Writer { open: vec![Open { kind, left: length, list: None, is_empty: true }], text }
     }
 
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.open.is_empty()
     }
-    /// What is written so far.
+    /// Takes the JSON that has been written so far.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.text)
     }
 
-    /// Takes from `bytes` what can be written.
+    /// Converts as much of `bytes` as possible, and removes the converted bytes from it.
     pub fn write(&mut self, bytes: &mut BytesMut) -> Result<(), Status> {
         while let Some(top) = self.open.last_mut() {
             if top.left == 0 {
@@ -60,9 +61,9 @@ impl Writer {
             let (value, len) = match (key & 7, field.as_ref().map(|field| field.kind())) {
                 (0, _) => (Value::Number(first), head),
                 (2, Some(Kind::Message(kind))) => {
-                    let inner = usize::try_from(first).map_err(|_| broken())?;
+                    let inner = usize::try_from(first).map_err(|_| malformed())?;
                     top.left =
-                        top.left.checked_sub(head.saturating_add(inner)).ok_or_else(broken)?;
+                        top.left.checked_sub(head.saturating_add(inner)).ok_or_else(malformed)?;
                     let field = field.expect("it has a kind");
                     top.name(number, field.name(), field.is_list(), &mut self.text);
                     self.text.push(b'{');
@@ -72,18 +73,18 @@ impl Writer {
                 }
                 (2, _) => {
                     let end = usize::try_from(first).ok().and_then(|len| len.checked_add(head));
-                    let end = end.filter(|end| *end <= top.left).ok_or_else(broken)?;
+                    let end = end.filter(|end| *end <= top.left).ok_or_else(malformed)?;
                     let Some(value) = bytes.get(head..end) else { return Ok(()) };
                     (Value::Bytes(value), end)
                 }
-                _ => return Err(broken()),
+                _ => return Err(malformed()),
             };
-            // Something newer than the descriptors is left out.
+            // Fields that the descriptors do not know are skipped.
             if let Some(field) = field {
                 top.name(number, field.name(), field.is_list(), &mut self.text);
                 put(&field.kind(), value, &mut self.text)?;
             }
-            top.left = top.left.checked_sub(len).ok_or_else(broken)?;
+            top.left = top.left.checked_sub(len).ok_or_else(malformed)?;
             bytes.advance(len);
         }
         Ok(())
@@ -91,7 +92,7 @@ impl Writer {
 }
 
 impl Open {
-    /// What stands before a value.
+    /// Writes what precedes a value: a separator and, unless a list continues, the field's name.
     fn name(&mut self, number: u32, name: &str, is_list: bool, text: &mut Vec<u8>) {
         if self.list == Some(number) {
             text.push(b',');
@@ -111,7 +112,7 @@ impl Open {
 }
 
 fn put(kind: &Kind, value: Value<'_>, text: &mut Vec<u8>) -> Result<(), Status> {
-    // Writing to memory does not fail.
+    // Writing to a `Vec` cannot fail.
     let _ = match (kind, value) {
         (Kind::Int64, Value::Number(n)) => write!(text, "\"{}\"", n as i64),
         (Kind::Uint64, Value::Number(n)) => write!(text, "\"{n}\""),
@@ -123,7 +124,7 @@ fn put(kind: &Kind, value: Value<'_>, text: &mut Vec<u8>) -> Result<(), Status> 
             None => write!(text, "{}", n as i32),
         },
         (Kind::String, Value::Bytes(bytes)) => {
-            let string = std::str::from_utf8(bytes).map_err(|_| broken())?;
+            let string = std::str::from_utf8(bytes).map_err(|_| malformed())?;
             write!(text, "{}", serde_json::Value::from(string))
         }
         (Kind::Bytes, Value::Bytes(bytes)) => {
@@ -132,17 +133,17 @@ fn put(kind: &Kind, value: Value<'_>, text: &mut Vec<u8>) -> Result<(), Status> 
             text.push(b'"');
             Ok(())
         }
-        // No answer has a field of another kind.
-        _ => return Err(broken()),
+        // No response has a field of any other type, which a test checks.
+        _ => return Err(malformed()),
     };
     Ok(())
 }
 
-fn broken() -> Status {
+fn malformed() -> Status {
     Status::internal("the gRPC response does not match its protobuf descriptor")
 }
 
-/// A number and how long it is; `None` while its end is missing.
+/// Decodes a varint. Returns its value and its length in bytes, or `None` if it is incomplete.
 fn varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, Status> {
     let mut value = 0;
     for (at, byte) in bytes.iter().take(10).enumerate() {
@@ -151,7 +152,7 @@ fn varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, Status> {
             return Ok(Some((value, at + 1)));
         }
     }
-    if bytes.len() < 10 { Ok(None) } else { Err(broken()) }
+    if bytes.len() < 10 { Ok(None) } else { Err(malformed()) }
 }
 
 fn base64(bytes: &[u8], text: &mut Vec<u8>) {
@@ -203,14 +204,14 @@ mod tests {
         let kind = paths::find("/v3/kv/txn").expect("a route").output.clone();
         let write = |size: usize| {
             let mut writer = Writer::new(kind.clone(), encoded.len(), "");
-            let (mut waiting, mut text) = (BytesMut::new(), Vec::new());
-            for piece in encoded.chunks(size) {
-                assert!(!writer.is_over());
-                waiting.extend_from_slice(piece);
-                writer.write(&mut waiting).expect("our own");
+            let (mut buffer, mut text) = (BytesMut::new(), Vec::new());
+            for chunk in encoded.chunks(size) {
+                assert!(!writer.is_finished());
+                buffer.extend_from_slice(chunk);
+                writer.write(&mut buffer).expect("our own");
                 text.extend(writer.take());
             }
-            assert!(writer.is_over() && waiting.is_empty());
+            assert!(writer.is_finished() && buffer.is_empty());
             String::from_utf8(text).expect("text")
         };
         let whole = write(encoded.len());
@@ -222,7 +223,7 @@ mod tests {
         assert_eq!(found["responses"][0]["response_range"]["kvs"][2]["mod_revision"], "-5");
     }
 
-    /// Every answer can be written.
+    /// Checks that the writer supports every field of every response type.
     #[test]
     fn answers_have_no_field_of_another_kind() {
         let mut left: Vec<_> = paths::all().map(|route| route.output.clone()).collect();
@@ -250,7 +251,7 @@ mod tests {
         for bytes in [&[0x0a, 0x7f][..], &[0x0b, 0x01], &[0xff; 11], &[0x09, 0x01]] {
             let mut writer = Writer::new(kind(), bytes.len(), "");
             let mut bytes = BytesMut::from(bytes);
-            assert!(writer.write(&mut bytes).is_err() || !writer.is_over(), "{bytes:?}");
+            assert!(writer.write(&mut bytes).is_err() || !writer.is_finished(), "{bytes:?}");
         }
     }
 }

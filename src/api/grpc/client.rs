@@ -1,4 +1,4 @@
-//! A call's way from a client's method to its connection, and back.
+//! The client side of a gRPC call, used by the clients that `service!` generates.
 
 use super::codec::{self, AnyCodec, Outgoing};
 use super::server::Pending;
@@ -13,7 +13,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// What carries calls.
+/// A connection that can carry gRPC calls.
 pub trait Transport: GrpcService<Body, Future: Send, ResponseBody: Received> + Send {}
 impl<T: GrpcService<Body, Future: Send, ResponseBody: Received> + Send> Transport for T {}
 
@@ -25,11 +25,11 @@ pub fn unary<'a, Out: Message + Default>(
     path: &'static str,
     request: Request<impl Message + 'static>,
 ) -> Pending<'a, Out> {
-    let asked = any_unary(grpc, path, request.map(|message| Box::new(message) as Outgoing));
+    let call = any_unary(grpc, path, request.map(|message| Box::new(message) as Outgoing));
     Box::pin(async move {
-        let mut answer = asked.await?;
-        let message = codec::decode(std::mem::take(answer.get_mut()))?;
-        Ok(answer.map(|_| message))
+        let mut response = call.await?;
+        let message = codec::decode(std::mem::take(response.get_mut()))?;
+        Ok(response.map(|_| message))
     })
 }
 
@@ -40,9 +40,9 @@ fn any_unary<'a>(
 ) -> Pending<'a, Bytes> {
     Box::pin(async move {
         grpc.ready().await.map_err(not_ready)?;
-        let asked: Pending<'_, _> =
+        let call: Pending<'_, _> =
             Box::pin(grpc.unary(request, PathAndQuery::from_static(path), AnyCodec));
-        asked.await
+        call.await
     })
 }
 
@@ -54,9 +54,9 @@ pub fn stream<'a, In: Message + 'static, Out: Message + Default + 'static>(
     let request = request.map(|all| Box::pin(all) as Pin<Box<dyn Stream<Item = In> + Send>>);
     Box::pin(async move {
         grpc.ready().await.map_err(not_ready)?;
-        let asked: Pending<'_, _> =
+        let call: Pending<'_, _> =
             Box::pin(grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::new()));
-        asked.await
+        call.await
     })
 }
 

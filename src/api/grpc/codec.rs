@@ -1,13 +1,14 @@
-//! One codec for every unary call: what arrives stays bytes, what leaves is any message.
+//! A single codec for all unary calls. It leaves incoming messages as bytes, and encodes any
+//! outgoing message through a trait object.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Each call has two buffers of this size to begin with, and most need no more.
+/// Initial size of each of a call's two buffers. Most calls need no more.
 const BUFFER_BYTES: usize = 1 << 10;
-/// tonic's: what is gathered before it is sent.
+/// Bytes that tonic accumulates before sending them. This is tonic's default.
 const YIELD_BYTES: usize = 32 << 10;
 
 pub type Outgoing = Box<dyn AnyMessage>;
@@ -26,7 +27,8 @@ impl<M: Message> AnyMessage for M {
     }
 }
 
-/// Keys and values go on sharing `bytes`. What is no such message is `INTERNAL`, as gRPC has it.
+/// Decodes a message whose keys and values share the buffer `bytes`. A malformed message is an
+/// `INTERNAL` error, as gRPC specifies.
 pub fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(malformed)
 }

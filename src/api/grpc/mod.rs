@@ -1,15 +1,18 @@
-//! From a service of `proto/` to tonic: a trait to implement, the way to its methods, and a client.
+//! Connects the services in `proto/` to tonic. Each service gets a trait to implement, a dispatch
+//! function and a client.
 //!
-//! tonic's own generator has the whole of gRPC compiled again for each pair of request and answer, on both
-//! sides. Here all unary calls go through one copy of it, which carries bytes one way and any message the
-//! other (`codec`). The usual call at a server goes past even that (`plain`). Streams are few, and keep their types.
+//! tonic's own generator instantiates its whole gRPC stack for each pair of request and response
+//! types, on both the client and the server. Here all unary calls share one instance, which
+//! receives bytes and sends any message (`codec`). Typical unary calls on the server bypass even
+//! that instance (`plain`). Streaming RPCs are few, so they keep their concrete types.
 
 pub mod client;
 mod codec;
 mod plain;
 pub mod server;
 
-/// What `proto/generate` writes for each service. Of a stream both ways, `as` names what the server sends.
+/// Defines a service's server and client modules. `proto/generate` emits one call per service. For
+/// a bidirectional stream, the type after `as` is what the server sends.
 macro_rules! service {
     (
         $service:literal, $server:ident::$Service:ident, $client:ident::$Client:ident,
@@ -59,7 +62,7 @@ macro_rules! service {
             pub struct $Client<T>(pub tonic::client::Grpc<T>);
 
             impl<T: Transport> $Client<T> {
-                /// Takes answers of any size.
+                /// Creates a client that accepts responses of any size.
                 pub fn new(transport: T) -> Self {
                     Self(tonic::client::Grpc::new(transport).max_decoding_message_size(usize::MAX))
                 }

@@ -1,5 +1,5 @@
-//! The usual unary call: one message that is not compressed and has come in one piece. It needs none of the buffers
-//! and streams with which tonic takes all the others.
+//! The fast path for a typical unary call: one uncompressed message that arrives in a single frame.
+//! It avoids the buffers and streams that tonic needs for the general case.
 
 use super::codec::Outgoing;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -10,43 +10,45 @@ use tonic::body::Body;
 use tonic::codegen::http::{self, HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use tonic::{Response, Status};
 
-/// Whether it is compressed, and its length.
-const HEAD_BYTES: usize = 5;
+/// Length of the gRPC message prefix: a compression flag and a four-byte length.
+const PREFIX_BYTES: usize = 5;
 
 type Next = Option<Result<Frame<Bytes>, Status>>;
 
-/// The message of such a call. Any other body is left as it was.
+/// Returns the request message if the call qualifies for the fast path. Otherwise `body` still
+/// yields all of its frames.
 pub async fn message(body: &mut Body, bytes_max: usize) -> Option<Bytes> {
     let first = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await;
     if let Some(Ok(frame)) = &first
         && let Some(([0, length @ ..], message)) =
-            frame.data_ref().and_then(|data| data.split_first_chunk::<HEAD_BYTES>())
+            frame.data_ref().and_then(|data| data.split_first_chunk::<PREFIX_BYTES>())
         && u32::from_be_bytes(*length) as usize == message.len()
         && message.len() <= bytes_max
         && body.is_end_stream()
     {
-        // Or the connection's buffer would be held for as long as the call waits.
+        // Copy the message, so that the call does not pin the connection's read buffer while it
+        // waits.
         return Some(Bytes::copy_from_slice(message));
     }
     *body = Body::new(Resumed { first: Some(first), rest: std::mem::take(body) });
     None
 }
 
-pub fn respond(answer: Response<Outgoing>) -> Result<http::Response<Body>, Status> {
-    let (metadata, message, extensions) = answer.into_parts();
+pub fn respond(reply: Response<Outgoing>) -> Result<http::Response<Body>, Status> {
+    let (metadata, message, extensions) = reply.into_parts();
     let length = u32::try_from(message.length());
     let length = length.map_err(|_| Status::resource_exhausted("grpc: message too large"))?;
-    let mut data = BytesMut::with_capacity(HEAD_BYTES + length as usize);
+    let mut data = BytesMut::with_capacity(PREFIX_BYTES + length as usize);
     data.put_u8(0);
     data.put_u32(length);
     message.write(&mut data);
-    let mut response = http::Response::new(Body::new(Whole::Message(data.freeze())));
+    let mut response = http::Response::new(Body::new(UnaryBody::Message(data.freeze())));
     (*response.headers_mut(), *response.extensions_mut()) = (metadata.into_headers(), extensions);
     response.headers_mut().insert(CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     Ok(response)
 }
 
-/// A body whose beginning has been looked at.
+/// A body whose first frame has been read and put back.
 struct Resumed {
     first: Option<Next>,
     rest: Body,
@@ -61,33 +63,33 @@ impl http_body::Body for Resumed {
     }
 }
 
-/// An answer's body, by what comes next.
-enum Whole {
+/// The body of a unary response. The variant is what the body yields next.
+enum UnaryBody {
     Message(Bytes),
     Status,
     End,
 }
 
-impl http_body::Body for Whole {
+impl http_body::Body for UnaryBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Next> {
-        Poll::Ready(match std::mem::replace(&mut *self, Whole::End) {
-            Whole::Message(data) => {
-                *self = Whole::Status;
+        Poll::Ready(match std::mem::replace(&mut *self, UnaryBody::End) {
+            UnaryBody::Message(data) => {
+                *self = UnaryBody::Status;
                 Some(Ok(Frame::data(data)))
             }
-            Whole::Status => {
+            UnaryBody::Status => {
                 let mut trailers = HeaderMap::with_capacity(1);
                 trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
                 Some(Ok(Frame::trailers(trailers)))
             }
-            Whole::End => None,
+            UnaryBody::End => None,
         })
     }
     fn is_end_stream(&self) -> bool {
-        matches!(self, Whole::End)
+        matches!(self, UnaryBody::End)
     }
 }
 
@@ -96,14 +98,14 @@ mod tests {
     use super::*;
     use std::collections::VecDeque;
 
-    struct Pieces(VecDeque<&'static [u8]>);
+    struct Chunks(VecDeque<&'static [u8]>);
 
-    impl http_body::Body for Pieces {
+    impl http_body::Body for Chunks {
         type Data = Bytes;
         type Error = Status;
 
         fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Next> {
-            Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece.into()))))
+            Poll::Ready(self.0.pop_front().map(|chunk| Ok(Frame::data(chunk.into()))))
         }
         fn is_end_stream(&self) -> bool {
             self.0.is_empty()
@@ -112,7 +114,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_not_one_whole_message_is_left_as_it_was() {
-        let body = |pieces: &[&'static [u8]]| Body::new(Pieces(pieces.iter().copied().collect()));
+        let body = |chunks: &[&'static [u8]]| Body::new(Chunks(chunks.iter().copied().collect()));
         assert_eq!(message(&mut body(&[b"\0\0\0\0\x02ab"]), 2).await, Some("ab".into()));
         let others: [&[&[u8]]; 7] = [
             &[],
@@ -123,15 +125,15 @@ mod tests {
             &[b"\0\0\0\0\x02a", b"b"],
             &[b"\0\0\0\0\x02ab", b"\0\0\0\0\0"],
         ];
-        for pieces in others {
-            let (mut body, mut left) = (body(pieces), Vec::new());
-            assert_eq!(message(&mut body, 2).await, None, "{pieces:?}");
+        for chunks in others {
+            let (mut body, mut left) = (body(chunks), Vec::new());
+            assert_eq!(message(&mut body, 2).await, None, "{chunks:?}");
             while let Some(frame) =
                 std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
             {
                 left.push(frame.unwrap().into_data().unwrap());
             }
-            assert_eq!(left, pieces);
+            assert_eq!(left, chunks);
         }
     }
 }

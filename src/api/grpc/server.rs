@@ -1,4 +1,5 @@
-//! A call's way from HTTP to the method of a service, and back.
+//! The server side of a gRPC call: from an HTTP request to a service method, and back to an HTTP
+//! response.
 
 use super::codec::{self, AnyCodec, Outgoing};
 use super::plain;
@@ -16,17 +17,17 @@ use tonic_prost::ProstCodec;
 pub type Outcome<T> = Result<Response<T>, Status>;
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Outcome<T>> + Send + 'a>>;
 type Method<'a, In, Out> = &'a (dyn Fn(Request<In>) -> Pending<'a, Out> + Sync);
-type Answering<'a> = Pin<Box<dyn Future<Output = http::Response<Body>> + Send + 'a>>;
+type ResponseFuture<'a> = Pin<Box<dyn Future<Output = http::Response<Body>> + Send + 'a>>;
 
-/// A call of which no message has been read.
+/// An incoming call whose messages have not been read yet.
 pub struct Incoming {
     pub request: http::Request<Body>,
-    /// Of each message that is received; what is sent is as large as it is.
+    /// Maximum size of each received message, in bytes. Responses have no size limit.
     pub message_bytes_max: usize,
 }
 
 impl Incoming {
-    pub fn unary<'a>(mut self, method: Method<'a, Bytes, Outgoing>) -> Answering<'a> {
+    pub fn unary<'a>(mut self, method: Method<'a, Bytes, Outgoing>) -> ResponseFuture<'a> {
         if self.request.headers().contains_key("grpc-encoding") {
             return self.any_unary(method);
         }
@@ -41,33 +42,33 @@ impl Incoming {
         })
     }
 
-    fn any_unary<'a>(self, method: Method<'a, Bytes, Outgoing>) -> Answering<'a> {
+    fn any_unary<'a>(self, method: Method<'a, Bytes, Outgoing>) -> ResponseFuture<'a> {
         let mut grpc = self.grpc(AnyCodec);
-        Box::pin(async move { grpc.unary(Called(method), self.request).await })
+        Box::pin(async move { grpc.unary(MethodService(method), self.request).await })
     }
 
     pub fn server_stream<'a, In: Message + Default + 'static, Out: Message + 'static>(
         self,
         method: Method<'a, In, BoxStream<Out>>,
-    ) -> Answering<'a> {
+    ) -> ResponseFuture<'a> {
         let mut grpc = self.grpc(ProstCodec::<Out, In>::new());
-        Box::pin(async move { grpc.server_streaming(Called(method), self.request).await })
+        Box::pin(async move { grpc.server_streaming(MethodService(method), self.request).await })
     }
 
     pub fn bidi_stream<'a, In: Message + Default + 'static, Out: Message + 'static>(
         self,
         method: Method<'a, Streaming<In>, BoxStream<Out>>,
-    ) -> Answering<'a> {
+    ) -> ResponseFuture<'a> {
         let mut grpc = self.grpc(ProstCodec::<Out, In>::new());
-        Box::pin(async move { grpc.streaming(Called(method), self.request).await })
+        Box::pin(async move { grpc.streaming(MethodService(method), self.request).await })
     }
 
     fn grpc<C: Codec>(&self, codec: C) -> Grpc<C> {
         let grpc = Grpc::new(codec)
             .accept_compressed(CompressionEncoding::Gzip)
             .max_decoding_message_size(self.message_bytes_max);
-        // As grpc-go: who compresses is answered so. That a client could read compressed answers,
-        // which most say, is no wish for them.
+        // As in grpc-go, responses are compressed only if the request was. Most clients advertise
+        // that they accept compression, which does not mean that they want it.
         match self.request.headers().get("grpc-encoding").is_some_and(|how| how == "gzip") {
             true => grpc.send_compressed(CompressionEncoding::Gzip),
             false => grpc,
@@ -88,10 +89,10 @@ pub fn unknown(method: &str) -> Status {
     Status::unimplemented(format!("unknown method {method}"))
 }
 
-/// A method as tonic calls it.
-struct Called<'a, In, Out>(Method<'a, In, Out>);
+/// Adapts a service method to the `Service` trait that tonic calls.
+struct MethodService<'a, In, Out>(Method<'a, In, Out>);
 
-impl<'a, In, Out> Service<Request<In>> for Called<'a, In, Out> {
+impl<'a, In, Out> Service<Request<In>> for MethodService<'a, In, Out> {
     type Response = Response<Out>;
     type Error = Status;
     type Future = Pending<'a, Out>;

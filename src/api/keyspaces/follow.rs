@@ -1,7 +1,7 @@
-//! `Keyspaces.Probe` and `Keyspaces.Follow`: what a continuous backup reads of a keyspace.
+//! `Keyspaces.Probe` and `Keyspaces.Follow`, through which a continuous backup reads a keyspace.
 //!
-//! Both are for administrators of the default keyspace. They ignore the keyspace's own users and limits, and
-//! they work while it is suspended or marked as deleted.
+//! Both RPCs are for administrators of the default keyspace. They ignore the target keyspace's
+//! users and limits, and work while it is suspended or marked as deleted.
 
 use super::KeyspacesService;
 use crate::api::convert::event_to_proto;
@@ -21,13 +21,14 @@ use std::time::Duration;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Status};
 
-/// How often the stream of a keyspace that is not served checks for changes.
+/// How often a stream polls for new revisions while its keyspace is closed to clients.
 const CLOSED_POLL: Duration = Duration::from_millis(100);
 const BATCH_RECORDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
 
 impl KeyspacesService {
-    /// The group of a keyspace, which may be the default one. A nonzero `id` must be the keyspace's.
+    /// Returns the group of the keyspace `name`, which may be the default keyspace. A nonzero `id`
+    /// must match the keyspace's ID.
     pub(super) async fn identify(&self, name: &str, id: u64) -> Result<GroupId, ApiError> {
         let find = || {
             let group = self.node.root().catalogue.find(name);
@@ -47,68 +48,70 @@ impl KeyspacesService {
         &self,
         request: Request<pb::KeyspaceProbeRequest>,
     ) -> Result<pb::KeyspaceProbeResponse, Status> {
-        let asked = request.get_ref();
-        let group = self.identify(&asked.name, asked.cluster_id).await?;
-        if let Some((mut home, request)) = self.at_home(group, &request, asked) {
-            return Ok(home.probe(request).await?.into_inner());
+        let params = request.get_ref();
+        let group = self.identify(&params.name, params.cluster_id).await?;
+        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
+            return Ok(remote.probe(request).await?.into_inner());
         }
         let cluster_id = keyspace_id(self.node.cluster_id(), group).0;
-        if let Some(here) = self.node.figures(group)
-            && asked.unless_applied > 0
-            && asked.unless_applied == here.applied.0
-            && !here.leader.is_none()
+        if let Some(stats) = self.node.figures(group)
+            && params.unless_applied > 0
+            && params.unless_applied == stats.applied.0
+            && !stats.leader.is_none()
         {
-            // Answered without a read barrier, so that an idle keyspace can stay quiesced and evicted.
+            // Respond without a read barrier, so that an idle keyspace can stay quiesced and
+            // evicted.
             return Ok(pb::KeyspaceProbeResponse {
                 cluster_id,
                 unchanged: true,
                 ..Default::default()
             });
         }
-        let within = self.within(group).await?;
-        within.read_barrier_in_any_phase().await?;
-        // In this order: the view is at least as new as the index, and a replica that has left has no state.
-        let (applied_index, view) = (within.status().applied_index, within.view());
-        if !within.has_state() {
+        let local_replica = self.local_replica(group).await?;
+        local_replica.read_barrier_in_any_phase().await?;
+        // The order matters: the view must be at least as new as the index, and `has_state` then
+        // detects a replica that was removed meanwhile.
+        let (applied_index, view) = (local_replica.status().applied_index, local_replica.view());
+        if !local_replica.has_state() {
             return Err(ApiError::KeyspaceElsewhere.into());
         }
-        let mut answer = pb::KeyspaceProbeResponse {
+        let mut response = pb::KeyspaceProbeResponse {
             cluster_id,
             revision: view.revision(),
             compact_revision: view.compact_revision(),
             applied_index,
-            members: if within.is_default() { member_fingerprints(&within) } else { Vec::new() },
+            members: if local_replica.is_default() { member_fingerprints(&local_replica) } else { Vec::new() },
             ..Default::default()
         };
         let failed = |error: StorageError| self.node.read_failed(error.into());
-        if let Some(revision) = asked.hash_revision {
+        if let Some(revision) = params.hash_revision {
             let mut read = view.read_hash(revision)?;
             let _place = self.node.place().await?;
             let hash = self.node.in_turns(move || read.turn(TURN_STEPS).transpose()).await?;
-            answer.hash = hash.map_err(failed)?.hash;
+            response.hash = hash.map_err(failed)?.hash;
         }
-        if asked.details || !asked.lease_ids.is_empty() {
-            let (asked, mut answer) = (request.into_inner(), Some(answer));
-            let read = move || Some(add_details(&view, &asked, answer.take()?));
+        if params.details || !params.lease_ids.is_empty() {
+            let (params, mut response) = (request.into_inner(), Some(response));
+            let read = move || Some(add_details(&view, &params, response.take()?));
             return Ok(self.node.in_turns(read).await?.map_err(failed)?);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) async fn follow_keyspace(
         &self,
         request: Request<pb::KeyspaceFollowRequest>,
     ) -> Result<BoxStream<WatchResponse>, Status> {
-        let asked = request.get_ref();
-        if asked.start_revision < 1 {
+        let params = request.get_ref();
+        if params.start_revision < 1 {
             return Err(Status::invalid_argument("quorate: start_revision must be at least 1"));
         }
-        let group = self.identify(&asked.name, asked.cluster_id).await?;
-        if let Some((mut home, request)) = self.at_home(group, &request, asked) {
-            return Ok(Box::pin(home.follow(request).await?.into_inner()));
+        let group = self.identify(&params.name, params.cluster_id).await?;
+        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
+            return Ok(Box::pin(remote.follow(request).await?.into_inner()));
         }
-        let node = self.within(group).await?;
-        let feed = Feed { node, next: asked.start_revision, watch: None, is_created: false };
+        let node = self.local_replica(group).await?;
+        let feed = Feed { node, next: params.start_revision, watch: None, is_created: false };
         Ok(Box::pin(unfold(Some(feed), |feed: Option<Feed>| async move {
             let mut feed = feed?;
             let message = feed.next().await;
@@ -122,7 +125,8 @@ fn short_digest(digest: Context) -> u64 {
     u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes")).max(1)
 }
 
-/// One number for each member's data directory. The incarnation itself is a secret, so it is hashed.
+/// Returns a fingerprint of each member's data directory. The incarnation is a secret, so only its
+/// hash is exposed.
 fn member_fingerprints(node: &NodeHandle) -> Vec<u64> {
     let incarnations = node.members().into_iter().filter_map(|member| member.incarnation);
     let fingerprints = incarnations.map(|incarnation| {
@@ -136,40 +140,41 @@ fn member_fingerprints(node: &NodeHandle) -> Vec<u64> {
 
 fn add_details(
     view: &KeyspaceView,
-    asked: &pb::KeyspaceProbeRequest,
-    mut answer: pb::KeyspaceProbeResponse,
+    params: &pb::KeyspaceProbeRequest,
+    mut response: pb::KeyspaceProbeResponse,
 ) -> Result<pb::KeyspaceProbeResponse, StorageError> {
-    if !asked.details {
-        for id in &asked.lease_ids {
+    if !params.details {
+        for id in &params.lease_ids {
             let lease = view.lease(LeaseId(*id), false)?;
-            answer
+            response
                 .leases
                 .extend(lease.map(|it| pb::KeyspaceLease { id: *id, ttl: it.ttl_seconds }));
         }
-        return Ok(answer);
+        return Ok(response);
     }
     let (leases, mut digest) = (view.leases()?, Context::new(&SHA256));
     for lease in &leases {
         digest.update(&lease.id.0.to_be_bytes());
         digest.update(&lease.ttl_seconds.to_be_bytes());
     }
-    answer.leases_digest = short_digest(digest);
-    if answer.leases_digest != asked.leases_digest {
+    response.leases_digest = short_digest(digest);
+    if response.leases_digest != params.leases_digest {
         let all = leases.iter().map(|it| pb::KeyspaceLease { id: it.id.0, ttl: it.ttl_seconds });
-        answer.leases = all.collect();
+        response.leases = all.collect();
     }
-    answer.users_version = view.auth().revision() << 1 | u64::from(view.auth().is_enabled());
-    if answer.users_version != asked.users_version {
+    response.users_version = view.auth().revision() << 1 | u64::from(view.auth().is_enabled());
+    if response.users_version != params.users_version {
         let rows = view.auth().rows().into_iter();
-        answer.users = rows.map(|(key, value)| pb::KeyspaceRow { key, value }).collect();
+        response.users = rows.map(|(key, value)| pb::KeyspaceRow { key, value }).collect();
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// All revisions of a keyspace from `next` on.
+/// Streams all revisions of a keyspace, starting at `next`.
 ///
-/// While the keyspace is served they come from a watcher, which receives each revision before a compaction can
-/// remove it. Watchers end when it is suspended; the remaining revisions are then read from its history.
+/// While the keyspace is served, the revisions come from a watcher, which receives each one before
+/// a compaction can remove it. Suspending the keyspace ends its watchers, so the remaining
+/// revisions are then read from its history.
 struct Feed {
     node: NodeHandle,
     next: i64,

@@ -1,8 +1,8 @@
 //! The health of each keyspace, as one member sees it.
 //!
-//! It is derived from the catalogue, from which peers this member is connected to, and from the leader that a replica
-//! last published. None of these touches a Raft group: a quiesced or evicted keyspace stays so, and a member that
-//! holds no replica can answer too.
+//! Health is derived from the catalogue, this member's peer connections, and the leader that a
+//! replica last published. None of these touches a Raft group, so a quiesced or evicted keyspace
+//! stays that way, and a member without a replica can report too.
 
 use crate::api::proto::quorate as pb;
 use crate::api::proto::quorate::KeyspaceState as State;
@@ -14,20 +14,22 @@ use crate::types::{GroupId, NodeId, Phase};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// Number of keyspaces in each state.
+/// The metric with the number of keyspaces in each state.
 pub const COUNT_METRIC: &str = "quorate_keyspaces";
-/// One series for each keyspace that is not healthy, up to `LABELLED_MAX`.
+/// The metric with one series per unhealthy keyspace, up to `LABELLED_MAX`.
 pub const UNHEALTHY_METRIC: &str = "quorate_keyspace_unhealthy";
-/// One lost member can degrade thousands of keyspaces at once.
+/// Maximum number of per-keyspace series. One lost member can degrade thousands of keyspaces at
+/// once.
 const LABELLED_MAX: usize = 100;
-/// Keyspaces named in one error. The text travels in an HTTP/2 header, whose size clients limit.
+/// Maximum number of keyspaces named in one error. The message travels in an HTTP/2 header, whose
+/// size clients limit.
 const NAMED_IN_ERROR_MAX: usize = 10;
 
 /// Every state, from best to worst.
 pub const STATES: [State; 5] =
     [State::Healthy, State::UnderReplicated, State::NoLeader, State::NoQuorum, State::NoReplicas];
 
-/// The state's name in metrics and in the output of `quorate ctl`.
+/// Returns the state's name in metrics and in the output of `quorate ctl`.
 pub fn label(state: State) -> &'static str {
     match state {
         State::Healthy => "healthy",
@@ -44,7 +46,7 @@ pub(in crate::api) struct Observer {
     member: NodeId,
     /// The cluster's voting members, which are the voters of every keyspace without a placement.
     voters: Members,
-    /// Includes the member itself.
+    /// The members that this member is connected to, including itself.
     reachable: Members,
 }
 
@@ -60,20 +62,23 @@ impl Observer {
         self.root.catalogue.placement(group).map_or(&self.voters, |placement| &placement.homes)
     }
 
-    /// The keyspace's health, using this member's replica if it has one that votes.
+    /// Returns the keyspace's health, using the local replica's view of the leader if that replica
+    /// is a voter.
     pub fn health(&self, node: &NodeHandle, group: GroupId) -> pb::KeyspaceHealth {
         let votes = self.voters_of(group).contains(&self.member);
         let replica = node.figures(group).filter(|figures| votes && figures.applied.0 > 0);
         self.assess(group, replica.map(|figures| figures.leader))
     }
 
-    /// `leader` is what a voting replica reports (`NodeId::NONE` if it knows none), or `None` if no replica was asked.
+    /// Computes a keyspace's health. `leader` is the leader that a voting replica reports
+    /// (`NodeId::NONE` if it knows none), or `None` if no replica was asked.
     pub fn assess(&self, group: GroupId, leader: Option<NodeId>) -> pb::KeyspaceHealth {
         let voters = self.voters_of(group);
         let placement = self.root.catalogue.placement(group);
         let replicas = placement.map_or(voters.len() as u64, |placement| placement.copies);
         let reachable = voters.intersection(&self.reachable).count();
-        // A leader steps down when it loses its quorum, so a live one may reach voters that this member cannot.
+        // A leader steps down when it loses its quorum. So a live remote leader implies a quorum,
+        // even if this member cannot reach those voters.
         let has_remote_leader =
             leader.is_some_and(|id| id != self.member && self.reachable.contains(&id));
         let state = if reachable == 0 {
@@ -95,8 +100,9 @@ impl Observer {
         }
     }
 
-    /// Names the keyspaces that prevent the removal of a member, with the remedy. `None` if there are none, or if etcd
-    /// would refuse the removal too: clients compare the text of that error.
+    /// Returns a message that names the keyspaces that block the removal of `member`, and the
+    /// remedy. Returns `None` if there are none, or if etcd would refuse the removal too, because
+    /// clients compare the text of that error.
     pub fn removal_blockers(&self, member: NodeId) -> Option<String> {
         let remaining = self.voters.iter().filter(|id| **id != member);
         let reachable = remaining.clone().filter(|id| self.reachable.contains(id)).count();
@@ -143,7 +149,8 @@ fn list(names: &[&str]) -> String {
     }
 }
 
-/// Writes the health metrics: of all named keyspaces in the default keyspace, and of itself in a named one.
+/// Writes the health metrics. The default keyspace reports all named keyspaces, and a named
+/// keyspace reports only itself.
 pub(in crate::api) fn metrics(page: &mut Page, node: &NodeHandle) {
     let observer = Observer::of(node);
     let groups = &observer.root.catalogue.groups;
@@ -151,7 +158,7 @@ pub(in crate::api) fn metrics(page: &mut Page, node: &NodeHandle) {
         true => groups.range(..),
         false => groups.range(node.group()..=node.group()),
     };
-    // Deleting a keyspace is how an operator gives it up, so that must end its alerts.
+    // An operator gives up on a keyspace by deleting it, so deletion must end its alerts.
     let states = visible
         .filter(|(_, it)| it.keyspace.phase != Phase::Deleted)
         .map(|(group, it)| (it.keyspace.name.as_str(), observer.health(node, *group).state()));
@@ -167,7 +174,8 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
         }
     }
     keyspaces.retain(|(_, state)| *state != State::Healthy);
-    // Every member picks the same ones, so the limit holds for the whole cluster.
+    // The sort order is the same on every member, so all report the same keyspaces and the limit
+    // holds for the whole cluster.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
     let help = format!(
         "1 for each unhealthy keyspace. At most {LABELLED_MAX} keyspaces are listed, those in \
@@ -192,7 +200,8 @@ mod tests {
         digits.bytes().map(|digit| NodeId(u64::from(digit - b'0'))).collect()
     }
 
-    /// Member 1 of five. Keyspace `k<n>` is on `hosts[n]`, or on every member if that is empty.
+    /// Returns the view of member 1 of five. Keyspace `k<n>` is on `hosts[n]`, or on every member
+    /// if that is empty.
     fn observer(hosts: &[&str], reachable: &str) -> Observer {
         let voters = ids("12345");
         let mut root =
@@ -221,7 +230,8 @@ mod tests {
             ("", "123", Some(2), State::UnderReplicated),
             ("", "123", Some(0), State::NoLeader),
             ("", "12", Some(0), State::NoQuorum),
-            // The leader is gone, or is this member, and the replica has not noticed the loss yet.
+            // The leader is unreachable or is this member, and the replica has not noticed the lost
+            // quorum yet.
             ("", "12", Some(3), State::NoQuorum),
             ("", "12", Some(1), State::NoQuorum),
             // Only this member is cut off from the others: the leader still has its quorum.

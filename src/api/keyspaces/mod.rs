@@ -1,4 +1,5 @@
-//! The Keyspaces service: further keyspaces come, change and go. It is our own; etcd has none.
+//! The Keyspaces service, which creates, changes and deletes named keyspaces. etcd has no such
+//! service.
 
 mod follow;
 pub mod health;
@@ -27,9 +28,9 @@ use std::time::Duration;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-/// How long a new keyspace may be without a leader before its creation is answered all the same.
-const FIRST_LEADER: Duration = Duration::from_secs(3);
-const LOOK: Duration = Duration::from_millis(2);
+/// How long Create waits for the new keyspace to elect a leader before it responds anyway.
+const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub struct KeyspacesService {
     pub node: NodeHandle,
@@ -38,14 +39,15 @@ pub struct KeyspacesService {
 }
 
 impl KeyspacesService {
-    /// The keyspace that is called so, by all that was acknowledged before.
+    /// Looks up a named keyspace after a read barrier.
     async fn find(&self, name: &str) -> Result<GroupId, ApiError> {
         self.node.read_barrier().await?;
         let found = self.node.root().catalogue.find(name);
         found.filter(|group| *group != GroupId::ROOT).ok_or(ApiError::KeyspaceNotFound)
     }
 
-    async fn within(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
+    /// Returns a handle to the local replica of `group`, loading the replica if it was evicted.
+    async fn local_replica(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
         self.node
             .unfold(group)
             .await
@@ -68,7 +70,8 @@ impl KeyspacesService {
         }
         let destroy =
             |only_in| self.node.propose_root(RootCommand::DestroyKeyspace { group, only_in });
-        // Half a keyspace is nothing to call back. Its last piece may be on its way, though.
+        // A partly restored keyspace is not worth recovering, so it is destroyed at once. The
+        // command checks the phase again, because the last chunk may be in flight.
         if only_loading || self.phase(group) == Phase::Loading {
             match destroy(Some(Phase::Loading)).await {
                 Err(ApiError::KeyspaceNotFound) if !only_loading => {}
@@ -85,17 +88,18 @@ impl KeyspacesService {
             .map(drop)
     }
 
-    /// What is agreed on about a keyspace, and how it is here.
-    fn told(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
+    /// Describes a keyspace from the catalogue and this member's replica.
+    fn describe_local(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
         self.describe_from(&Observer::of(&self.node), group)
     }
 
-    /// The keyspace's catalogue entry and health, with the figures of the local replica if there is one.
+    /// Returns the keyspace's catalogue entry and health, with the statistics of the local replica
+    /// if there is one.
     fn describe_from(&self, observer: &Observer, group: GroupId) -> Result<pb::Keyspace, ApiError> {
         let listed =
             observer.root.catalogue.groups.get(&group).ok_or(ApiError::KeyspaceNotFound)?;
         let KeyspaceInfo { name, quota_bytes, phase, limits } = listed.keyspace.clone();
-        let agreed = pb::Keyspace {
+        let replicated = pb::Keyspace {
             name,
             phase: phase_to_proto(phase) as i32,
             quota_bytes,
@@ -113,13 +117,14 @@ impl KeyspacesService {
             health: Some(observer.health(&self.node, group)),
             ..pb::Keyspace::default()
         };
-        // A replica that is catching up may be behind what this member has reported before.
-        let here = self
+        // A replica that is catching up may be behind what this member reported earlier, so its
+        // statistics are omitted.
+        let stats = self
             .node
             .figures(group)
-            .filter(|here| here.applied.0 > 0 && self.node.is_group_current(group));
-        let Figures { bytes, keys, revision, leader, .. } = here.unwrap_or_default();
-        Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..agreed })
+            .filter(|stats| stats.applied.0 > 0 && self.node.is_group_current(group));
+        let Figures { bytes, keys, revision, leader, .. } = stats.unwrap_or_default();
+        Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..replicated })
     }
 }
 
@@ -151,14 +156,14 @@ impl Keyspaces for KeyspacesService {
         let RootReply::Keyspace(group) = self.node.propose_root(command).await? else {
             unreachable!("a creation is answered with a group")
         };
-        // Until it has a leader, so that whoever is told of it can use it.
-        let deadline: Mono = self.node.now() + FIRST_LEADER;
+        // Wait for a leader, so that the keyspace is usable when the client gets the response.
+        let deadline: Mono = self.node.now() + FIRST_LEADER_TIMEOUT;
         loop {
-            let told = self.described(group, &request).await?;
-            if told.leader != 0 || self.node.now() >= deadline {
-                return Ok(Response::new(told));
+            let keyspace = self.describe(group, &request).await?;
+            if keyspace.leader != 0 || self.node.now() >= deadline {
+                return Ok(Response::new(keyspace));
             }
-            self.node.sleep_until(self.node.now() + LOOK).await;
+            self.node.sleep_until(self.node.now() + LEADER_POLL_INTERVAL).await;
         }
     }
 
@@ -173,7 +178,7 @@ impl Keyspaces for KeyspacesService {
             let groups = observer.root.catalogue.groups.keys();
             groups.map(|group| self.describe_from(&observer, *group)).collect::<Result<_, _>>()?
         } else {
-            vec![self.described(self.find(name).await?, &request).await?]
+            vec![self.describe(self.find(name).await?, &request).await?]
         };
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Response::new(pb::KeyspaceListResponse { keyspaces }))
@@ -206,7 +211,7 @@ impl Keyspaces for KeyspacesService {
             self.node.propose_root(RootCommand::LimitKeyspace { group, limits }).await?;
         }
         self.node.propose_root(RootCommand::ChangeKeyspace { group, quota_bytes, phase }).await?;
-        Ok(Response::new(self.described(group, &request).await?))
+        Ok(Response::new(self.describe(group, &request).await?))
     }
 
     async fn sites(
@@ -223,7 +228,7 @@ impl Keyspaces for KeyspacesService {
             }
         }
         let moving = self.node.root().catalogue.placements().filter(|it| it.1.is_moving()).count();
-        Ok(Response::new(pb::SitesResponse { sites: self.sites_told(), moving: moving as u64 }))
+        Ok(Response::new(pb::SitesResponse { sites: self.describe_sites(), moving: moving as u64 }))
     }
 
     async fn delete(
@@ -246,15 +251,15 @@ impl Keyspaces for KeyspacesService {
             return snapshot::stream(&self.node, &self.node).await;
         }
         let group = self.find(&request.get_ref().name).await?;
-        if let Some((mut home, request)) = self.at_home(group, &request, request.get_ref()) {
-            return Ok(Response::new(Box::pin(home.export(request).await?.into_inner())));
+        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, request.get_ref()) {
+            return Ok(Response::new(Box::pin(remote.export(request).await?.into_inner())));
         }
-        let within = self.within(group).await?;
-        if self.phase(within.group()) == Phase::Loading {
+        let local_replica = self.local_replica(group).await?;
+        if self.phase(local_replica.group()) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
         }
-        within.read_barrier_in_any_phase().await?;
-        snapshot::stream(&self.node, &within).await
+        local_replica.read_barrier_in_any_phase().await?;
+        snapshot::stream(&self.node, &local_replica).await
     }
 
     async fn probe(
@@ -276,12 +281,12 @@ impl Keyspaces for KeyspacesService {
         request: Request<pb::KeyspaceLoadRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
         let group = self.find(&request.get_ref().name).await?;
-        if let Some((mut home, request)) = self.at_home(group, &request, request.get_ref()) {
-            return Ok(Response::new(home.load(request).await?.into_inner()));
+        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, request.get_ref()) {
+            return Ok(Response::new(remote.load(request).await?.into_inner()));
         }
         let pb::KeyspaceLoadRequest { cluster_id, piece, .. } = request.into_inner();
-        let within = self.within(group).await?;
-        if within.cluster_id().0 != cluster_id {
+        let local_replica = self.local_replica(group).await?;
+        if local_replica.cluster_id().0 != cluster_id {
             return Err(ApiError::KeyspaceNotFound.into());
         }
         let piece = decode_piece(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
@@ -290,15 +295,16 @@ impl Keyspaces for KeyspacesService {
         let listed = listed.ok_or(ApiError::KeyspaceNotFound)?;
         match listed.keyspace.phase {
             _ if listed.load.is_none() => return Err(ApiError::BadPiece.into()),
-            Phase::Loading => drop(within.propose(Command::Load(Box::new(piece))).await?),
+            Phase::Loading => drop(local_replica.propose(Command::Load(Box::new(piece))).await?),
             Phase::Deleted => return Err(ApiError::KeyspaceNotFound.into()),
-            // An answer has got lost, or somebody else with the same pieces was faster.
+            // The restore has already finished: a response was lost, or another client uploaded the
+            // same chunks first.
             Phase::Serving | Phase::Suspended => {}
         }
         if is_last {
             self.node.propose_root(RootCommand::KeyspaceLoaded { group }).await?;
         }
-        Ok(Response::new(self.told(group)?))
+        Ok(Response::new(self.describe_local(group)?))
     }
 }
 
@@ -318,7 +324,7 @@ fn limits_from_proto(limits: pb::KeyspaceLimits) -> Result<Vec<(Limit, u64)>, St
         (Limit::HistoryMs, has_history.then(|| limits.history_ms())),
         (Limit::HistoryRevisions, has_history.then(|| limits.history_revisions())),
     ];
-    Ok(all.into_iter().filter_map(|(limit, most)| Some((limit, most?))).collect())
+    Ok(all.into_iter().filter_map(|(limit, max)| Some((limit, max?))).collect())
 }
 
 fn phase_to_proto(phase: Phase) -> pb::KeyspacePhase {

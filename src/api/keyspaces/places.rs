@@ -1,5 +1,5 @@
-//! The service's part that is about where keyspaces live: what is told of it, and how a question about a keyspace's
-//! data gets to a member that has it.
+//! The placement part of the Keyspaces service. It reports where replicas are, and forwards
+//! requests for a keyspace's data to a member that hosts the keyspace.
 
 use super::KeyspacesService;
 use crate::api::proto::quorate as pb;
@@ -22,52 +22,55 @@ impl KeyspacesService {
         self.node.root().members.keys().copied().filter(|id| !self.node.reaches(*id)).collect()
     }
 
-    /// Whom to send `message` in the name of whoever has `asked`, if the group is not served here.
-    pub(super) fn at_home<T, M: Clone>(
+    /// If `group` is served by another member, returns a client for that member and `message` as a
+    /// request with the credentials of `original`. A forwarded request is not forwarded again.
+    pub(super) fn forward_if_remote<T, M: Clone>(
         &self,
         group: GroupId,
-        asked: &Request<T>,
+        original: &Request<T>,
         message: &M,
     ) -> Option<(KeyspacesClient<relay::Way>, Request<M>)> {
-        let home =
-            self.node.home_of(group).filter(|_| !relay::is_told(asked.metadata().as_ref()))?;
-        Some(self.forward_to(home, asked, message.clone()))
+        let remote =
+            self.node.home_of(group).filter(|_| !relay::is_told(original.metadata().as_ref()))?;
+        Some(self.forward_to(remote, original, message.clone()))
     }
 
-    /// A client for another member, and `message` as a request with the credentials of `asked`.
+    /// Returns a client for `member`, and `message` as a request with the credentials of
+    /// `original`.
     pub(super) fn forward_to<T, M>(
         &self,
         member: NodeId,
-        asked: &Request<T>,
+        original: &Request<T>,
         message: M,
     ) -> (KeyspacesClient<relay::Way>, Request<M>) {
-        let mut headers = asked.metadata().clone().into_headers();
+        let mut headers = original.metadata().clone().into_headers();
         headers.remove("grpc-encoding");
         headers.remove("grpc-accept-encoding");
         headers.remove(http::header::CONTENT_LENGTH);
-        let via = Via { certificate: asked.extensions().get().cloned(), ..Via::default() };
+        let via = Via { certificate: original.extensions().get().cloned(), ..Via::default() };
         relay::tell_way(&mut headers, DEFAULT_KEYSPACE, &via);
         let mut request = Request::new(message);
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         (KeyspacesClient::new(self.relay.to(&self.node, member)), request)
     }
 
-    /// As `told`, with the figures of a member that has the keyspace if one answers.
-    pub(super) async fn described<T>(
+    /// Like `describe_local`, but gets the statistics from a member that hosts the keyspace, if
+    /// that member responds.
+    pub(super) async fn describe<T>(
         &self,
         group: GroupId,
-        asked: &Request<T>,
+        original: &Request<T>,
     ) -> Result<pb::Keyspace, ApiError> {
-        let here = self.told(group)?;
-        let list = pb::KeyspaceListRequest { name: here.name.clone() };
-        let Some((mut home, list)) = self.at_home(group, asked, &list) else { return Ok(here) };
-        let there = home.list(list).await.ok().and_then(|told| told.into_inner().keyspaces.pop());
-        Ok(there.filter(|there| there.cluster_id == here.cluster_id).unwrap_or(here))
+        let local = self.describe_local(group)?;
+        let list = pb::KeyspaceListRequest { name: local.name.clone() };
+        let Some((mut remote, list)) = self.forward_if_remote(group, original, &list) else { return Ok(local) };
+        let reported = remote.list(list).await.ok().and_then(|reply| reply.into_inner().keyspaces.pop());
+        Ok(reported.filter(|reported| reported.cluster_id == local.cluster_id).unwrap_or(local))
     }
 
-    pub(super) fn sites_told(&self) -> Vec<pb::Site> {
+    pub(super) fn describe_sites(&self) -> Vec<pb::Site> {
         let root = self.node.root();
-        let told = |member: &Member| {
+        let describe_site = |member: &Member| {
             let site = root.catalogue.sites.get(&member.id).cloned().unwrap_or_default();
             let held =
                 root.catalogue.placements().filter(|(_, it)| it.holders.contains(&member.id));
@@ -81,7 +84,7 @@ impl KeyspacesService {
                 copies: held.count() as u64,
             }
         };
-        root.members.values().map(told).collect()
+        root.members.values().map(describe_site).collect()
     }
 }
 

@@ -1,7 +1,7 @@
-//! `Keyspaces.Status`: the list of keyspaces that still answers during an outage.
+//! `Keyspaces.Status`: lists the keyspaces, even during an outage.
 //!
-//! Every wait in it is bounded. Without a quorum in the default keyspace it answers from the local catalogue, and a
-//! host that does not answer only leaves its keyspaces without figures.
+//! Every wait has a timeout. If the default keyspace has no quorum, the response comes from the
+//! local catalogue. If a member does not respond, only the statistics of its keyspaces are missing.
 
 use super::KeyspacesService;
 use super::health::Observer;
@@ -16,9 +16,10 @@ use std::task::Poll;
 use std::time::Duration;
 use tonic::{Code, Request};
 
-/// How long to wait for the default keyspace's quorum. With `HOST_TIMEOUT` it stays below a client's usual 5 s.
+/// How long to wait for the default keyspace's quorum. Added to `HOST_TIMEOUT`, it stays below a
+/// client's usual timeout of 5 s.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the figures of keyspaces that are on other members.
+/// How long to wait for the statistics of keyspaces that are on other members.
 const HOST_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl KeyspacesService {
@@ -36,14 +37,14 @@ impl KeyspacesService {
         let catalogue = &observer.root.catalogue;
         let wanted = catalogue.groups.iter().filter(|(group, listed)| {
             let is_named = name.is_empty() || listed.keyspace.name == *name;
-            // Another member asks only for what it does not host.
+            // A forwarding member already has the keyspaces that are replicated on every member.
             is_named && (!is_relayed(request) || catalogue.placement(**group).is_some())
         });
         let mut keyspaces: BTreeMap<GroupId, pb::Keyspace> = wanted
             .filter_map(|(group, _)| Some((*group, self.describe_from(&observer, *group).ok()?)))
             .collect();
         if keyspaces.is_empty() && !name.is_empty() {
-            // Without a quorum the keyspace may exist, unknown to this member.
+            // Without a quorum, the keyspace may exist although this member does not know it.
             let is_certain = linearizable || *serializable;
             return Err(if is_certain { ApiError::KeyspaceNotFound } else { ApiError::Timeout });
         }
@@ -54,10 +55,11 @@ impl KeyspacesService {
         }
         let mut keyspaces: Vec<_> = keyspaces.into_values().collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(pb::KeyspaceStatusResponse { keyspaces, linearizable, members: self.sites_told() })
+        Ok(pb::KeyspaceStatusResponse { keyspaces, linearizable, members: self.describe_sites() })
     }
 
-    /// Completes the keyspaces that this member does not host, with one request to each reachable host.
+    /// Adds the statistics of the keyspaces that this member does not host, with one request to
+    /// each reachable host.
     async fn add_remote_figures(
         &self,
         observer: &Observer,
@@ -75,7 +77,8 @@ impl KeyspacesService {
         }
         hosts.retain(|host| self.node.reaches(*host));
         let mut reports = self.ask_hosts(hosts, request).await;
-        // The last report of a keyspace wins: prefer a replica that knows a leader, then the newest.
+        // The last report for a keyspace wins. Prefer a replica that knows a leader, then the
+        // highest revision.
         reports.sort_by_key(|report| (report.leader != 0, report.revision));
         for pb::Keyspace { cluster_id, bytes, keys, revision, leader, .. } in reports {
             if let Some(group) = remote.get(&cluster_id).filter(|_| revision > 0)
@@ -88,7 +91,7 @@ impl KeyspacesService {
         }
     }
 
-    /// Asks all hosts concurrently, and returns what has arrived within `HOST_TIMEOUT`.
+    /// Queries all hosts concurrently, and returns the reports that arrive within `HOST_TIMEOUT`.
     async fn ask_hosts(
         &self,
         hosts: Members,
@@ -113,17 +116,17 @@ impl KeyspacesService {
     async fn ask_host(
         &self,
         host: NodeId,
-        asked: &Request<pb::KeyspaceStatusRequest>,
+        original: &Request<pb::KeyspaceStatusRequest>,
     ) -> Vec<pb::Keyspace> {
-        let name = asked.get_ref().name.clone();
+        let name = original.get_ref().name.clone();
         let status = pb::KeyspaceStatusRequest { name: name.clone(), serializable: true };
-        let (mut client, request) = self.forward_to(host, asked, status);
+        let (mut client, request) = self.forward_to(host, original, status);
         match client.status(request).await {
             Ok(reply) => reply.into_inner().keyspaces,
-            // The host runs an older release.
+            // The host runs an older release without the Status RPC.
             Err(error) if error.code() == Code::Unimplemented => {
                 let (mut client, request) =
-                    self.forward_to(host, asked, pb::KeyspaceListRequest { name });
+                    self.forward_to(host, original, pb::KeyspaceListRequest { name });
                 client.list(request).await.map(|it| it.into_inner().keyspaces).unwrap_or_default()
             }
             Err(_) => Vec::new(),

@@ -2,7 +2,7 @@ use super::*;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream as Socket;
 
-/// Says which thread answered, after as long as the path asks for in milliseconds.
+/// Responds with its thread's number, after the delay in milliseconds that the path gives.
 #[derive(Clone)]
 struct Echo(usize);
 
@@ -62,7 +62,8 @@ fn connections_are_spread_and_stay_on_their_thread() {
     let mut sockets: Vec<Socket> = (0..4)
         .map(|_| {
             let mut socket = Socket::connect(server.addresses()[0]).expect("it listens");
-            // Once it is answered it has been handed over, so the next one sees it counted.
+            // A response proves that the connection has been assigned, so it counts when the next
+            // one is assigned.
             ask(&mut socket, "/0");
             socket
         })
@@ -87,7 +88,7 @@ fn a_stop_lets_requests_finish_but_not_for_ever() {
     let [soon, late] = ["/100", "/60000"].map(|p| format!("GET {p} HTTP/1.1\r\nHost: x\r\n\r\n"));
     quick.write_all(soon.as_bytes()).expect("it reads");
     slow.write_all(late.as_bytes()).expect("it reads");
-    // Both requests have been read, so both are under way.
+    // Wait until the server has read both requests, so that both are in flight.
     let read = || shards.iter().map(|s| s.bytes_received.load(Ordering::Relaxed)).sum::<u64>();
     while read() < (soon.len() + late.len()) as u64 {
         std::thread::yield_now();
@@ -113,30 +114,30 @@ fn a_port_in_use_is_named() {
     assert!(error.contains(&address) && error.contains("in use"), "{error}");
 }
 
-/// One end as the server has it, and the client's.
-async fn connection() -> (Counted, Arc<Counters>, Socket) {
+/// Returns the server's end of a connection, its counters, and the client's end.
+async fn connection() -> (CountedStream, Arc<Counters>, Socket) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let place = Place::Tcp(listener.local_addr().expect("it has one").to_string());
     let socket = sockets::dial(&place).await.expect("somebody listens");
     let (client, _) = listener.accept().expect("it was dialed");
     let stream = Stream::Plain(crate::tls::stream::Ahead::new(socket));
     let counters = Counters::shards(1)[0].clone();
-    (Counted::new(stream, counters.clone()), counters, client)
+    (CountedStream::new(stream, counters.clone()), counters, client)
 }
 
 #[tokio::test]
-async fn short_pieces_leave_together_and_none_is_lost() {
+async fn short_writes_are_coalesced_and_none_is_lost() {
     use tokio::io::AsyncWriteExt as _;
     let (mut counted, counters, mut client) = connection().await;
-    for piece in [[1; 9], [2; 9]] {
-        counted.write_all(&piece).await.expect("it is open");
+    for chunk in [[1; 9], [2; 9]] {
+        counted.write_all(&chunk).await.expect("it is open");
     }
     let sent = || counters.bytes_sent.load(Ordering::Relaxed);
     assert_eq!(sent(), 0, "they wait for more");
     counted.flush().await.expect("it is open");
     assert_eq!(sent(), 18);
 
-    // Far more than the kernel holds for a client that reads slowly, in pieces of all lengths.
+    // Write far more than the kernel buffers for a slow reader, in chunks of many sizes.
     let all: Vec<u8> = (0..8_u32 << 20).map(|n| (n % 251) as u8).collect();
     let expected = [&[1; 9][..], &[2; 9], &all].concat();
     let reader = std::thread::spawn(move || {
@@ -145,9 +146,9 @@ async fn short_pieces_leave_together_and_none_is_lost() {
         read
     });
     let mut rest = &all[..];
-    for len in (1..3 * HELD_BYTES_MAX).step_by(7).cycle() {
-        let (piece, after) = rest.split_at(len.min(rest.len()));
-        counted.write_all(piece).await.expect("it is open");
+    for len in (1..3 * WRITE_BUFFER_BYTES).step_by(7).cycle() {
+        let (chunk, after) = rest.split_at(len.min(rest.len()));
+        counted.write_all(chunk).await.expect("it is open");
         rest = after;
         if rest.is_empty() {
             break;
@@ -159,12 +160,12 @@ async fn short_pieces_leave_together_and_none_is_lost() {
 }
 
 #[tokio::test]
-async fn who_has_much_to_say_makes_way() {
+async fn a_busy_connection_yields() {
     const PART_BYTES: usize = 1000;
     let (mut counted, _, mut speaker) = connection().await;
-    speaker.write_all(&[7; 3 * TURN_BYTES]).expect("the kernel has room for it");
+    speaker.write_all(&[7; 3 * YIELD_BYTES]).expect("the kernel has room for it");
     for _ in 0..2 {
-        // All that one turn gets, though there is more.
+        // Read until the connection yields, although more data is available.
         let read = std::future::poll_fn(|cx| {
             let (mut bytes, mut all) = ([0; PART_BYTES], 0);
             loop {
@@ -178,21 +179,21 @@ async fn who_has_much_to_say_makes_way() {
             }
         });
         let read = read.await;
-        assert!((TURN_BYTES..TURN_BYTES + PART_BYTES).contains(&read), "{read} bytes in a turn");
+        assert!((YIELD_BYTES..YIELD_BYTES + PART_BYTES).contains(&read), "{read} bytes in a turn");
     }
 }
 
-/// A timer for which this much time passes at once, and no more after that.
+/// A timer for which the given duration has already elapsed, and which never advances further.
 struct Elapsed(Duration);
 
-/// A sleep that is over already, or never ends.
+/// A sleep that either has finished already or never finishes.
 struct Sleep {
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl hyper::rt::Timer for Elapsed {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn hyper::rt::Sleep>> {
-        Box::pin(Sleep { is_over: duration <= self.0 })
+        Box::pin(Sleep { is_finished: duration <= self.0 })
     }
 
     fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn hyper::rt::Sleep>> {
@@ -206,7 +207,7 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
-        if self.is_over { Poll::Ready(()) } else { Poll::Pending }
+        if self.is_finished { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
@@ -227,12 +228,12 @@ async fn an_idle_http1_connection_stays_open_for_minutes_but_not_for_an_hour() {
                 && client.read(&mut [0; 1024]).await.is_ok_and(|length| length > 0)
             {
                 responses += 1;
-                // The server finds the connection idle before the next request.
+                // Let the server see the connection as idle before the next request.
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             responses
         };
-        // The client goes first, so that its first request is there when the server starts.
+        // The client is polled first, so that its first request is waiting when the server starts.
         let (responses, _) = futures_util::future::join(ask_twice, serve).await;
         assert_eq!(responses, expected, "idle for {minutes} minutes");
     }

@@ -1,17 +1,19 @@
 //! Collects every keyspace of the cluster for one snapshot.
 //!
-//! A keyspace is taken from the first of these that works:
+//! Each keyspace comes from the first of these sources that works:
 //!
-//! 1. the local replica after a read barrier, or another member's export, which passes a barrier there.
-//!    Either contains every write that was acknowledged before the request;
-//! 2. the local replica as it is, recorded as unconfirmed, because a backup is needed most when the
-//!    quorum is lost. Not if the keyspace has a quorum and only this replica is behind;
-//! 3. nothing: the file records that the keyspace is missing, and why.
+//! 1. The local replica after a read barrier, or another member's export, which passes a barrier on
+//!    that member. Either contains every write that was acknowledged before the request.
+//! 2. The local replica without a barrier, recorded as unconfirmed, because a backup is needed most
+//!    when the quorum is lost. This does not apply if the keyspace has a quorum and only this
+//!    replica is behind.
+//! 3. No source: the file records that the keyspace is missing, and why.
 //!
-//! Step 1 is retried for a while, so that an election or a move does not make a snapshot incomplete.
+//! Step 1 is retried for a while, so that an election or a replica move does not make a snapshot
+//! incomplete.
 
 use super::remote::Fetcher;
-use super::within;
+use super::with_timeout;
 use crate::api::errors;
 use crate::backup::{Contents, Image};
 use crate::io::{File, Mono};
@@ -27,17 +29,19 @@ use std::task::Poll;
 use std::time::Duration;
 use tonic::Status;
 
-/// For how long a keyspace is tried again while a majority of its replicas is reachable, and while not.
+/// How long a keyspace is retried while a majority of its replicas is reachable.
 const RETRY_WITH_MAJORITY: Duration = Duration::from_secs(10);
+/// How long a keyspace is retried while no majority of its replicas is reachable.
 const RETRY_WITHOUT_MAJORITY: Duration = Duration::from_secs(2);
-/// How long one attempt may wait for its barrier in the same two cases.
+/// Timeout of one read barrier while a majority of the replicas is reachable.
 const WAIT_WITH_MAJORITY: Duration = Duration::from_secs(30);
+/// Timeout of one read barrier while no majority of the replicas is reachable.
 const WAIT_WITHOUT_MAJORITY: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Read barriers in flight at once.
+/// Maximum number of concurrent read barriers.
 const BARRIERS_MAX: usize = 256;
 
-enum Found {
+enum Source {
     Confirmed(KeyspaceView),
     Export(Arc<dyn File>),
     Unconfirmed(KeyspaceView),
@@ -47,13 +51,14 @@ enum Found {
 struct Gathering<'a> {
     node: &'a NodeHandle,
     fetcher: Fetcher,
-    /// Whether the default keyspace has a quorum.
+    /// Whether a read barrier has confirmed that the default keyspace has a quorum.
     is_confirmed: bool,
-    /// Since when each group has failed.
+    /// The start time of each group's first failed attempt.
     failing: BTreeMap<GroupId, Mono>,
 }
 
-/// See the module's documentation. `node` is the default keyspace's.
+/// Collects all keyspaces into a snapshot image, each from the best available source. `node` is the
+/// default keyspace's handle.
 pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status> {
     let unix_ms = node.wall_ms();
     let mut gathering = Gathering { node, fetcher, is_confirmed: true, failing: BTreeMap::new() };
@@ -68,7 +73,8 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     let mut found = BTreeMap::new();
     let mut pending: Vec<GroupId> = root.catalogue.groups.keys().copied().collect();
     while !pending.is_empty() {
-        // Remote ones first: a local view keeps its pages from being reused until the snapshot ends.
+        // Fetch remote keyspaces first, because a local view prevents its pages from being reused
+        // until the snapshot ends.
         let (local, remote): (Vec<_>, Vec<_>) =
             std::mem::take(&mut pending).into_iter().partition(|it| node.home_of(*it).is_none());
         for groups in remote.chunks(1).chain(local.chunks(BARRIERS_MAX)) {
@@ -85,8 +91,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     }
-    // Exports are requested by name, and a name passes to a new keyspace once the old one is destroyed.
-    if gathering.is_confirmed && found.values().any(|it| !matches!(it, Found::Confirmed(_))) {
+    // Refresh the catalogue: exports are requested by name, and a new keyspace can take over the
+    // name of a destroyed one.
+    if gathering.is_confirmed && found.values().any(|it| !matches!(it, Source::Confirmed(_))) {
         gathering.confirm_default().await;
     }
     node.check_served()?;
@@ -99,10 +106,10 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     for (group, found) in found {
         let Some(listed) = now.catalogue.groups.get(&group) else { continue };
         match found {
-            Found::Confirmed(view) => image.add_view(group, listed, view, true),
-            Found::Unconfirmed(view) => image.add_view(group, listed, view, false),
-            Found::Missing(reason) => image.add_missing(group, listed, reason),
-            Found::Export(file) => {
+            Source::Confirmed(view) => image.add_view(group, listed, view, true),
+            Source::Unconfirmed(view) => image.add_view(group, listed, view, false),
+            Source::Missing(reason) => image.add_missing(group, listed, reason),
+            Source::Export(file) => {
                 if let Err(error) = image.add_export(group, listed, file) {
                     image.add_missing(group, listed, error.to_string());
                 }
@@ -113,7 +120,7 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
 }
 
 impl Gathering<'_> {
-    /// The group's voters, as far as this member knows.
+    /// Returns the group's voters according to this member's catalogue.
     fn voters(&self, group: GroupId) -> Members {
         let root = self.node.root();
         root.catalogue.placement(group).map_or_else(|| root.staying(), |it| it.homes.clone())
@@ -124,17 +131,17 @@ impl Gathering<'_> {
         voters.iter().filter(|id| self.node.reaches(**id)).count() > voters.len() / 2
     }
 
-    /// Whether the group works, as far as this member can tell.
+    /// Returns whether this member reaches a majority of the group's voters and knows its leader.
     fn has_quorum(&self, group: GroupId) -> bool {
         self.reaches_majority(group)
-            && self.node.figures(group).is_some_and(|here| !here.leader.is_none())
+            && self.node.figures(group).is_some_and(|stats| !stats.leader.is_none())
     }
 
-    fn patience(&self, has_majority: bool) -> Duration {
+    fn timeout(&self, has_majority: bool) -> Duration {
         if has_majority { WAIT_WITH_MAJORITY } else { WAIT_WITHOUT_MAJORITY }
     }
 
-    /// Records that an attempt which began at `began` has failed. Returns whether to try again.
+    /// Records the failure of an attempt that started at `began`. Returns whether to try again.
     fn should_retry(&mut self, group: GroupId, began: Mono) -> bool {
         let limit = match self.reaches_majority(group) {
             true => RETRY_WITH_MAJORITY,
@@ -147,9 +154,9 @@ impl Gathering<'_> {
         let node = self.node;
         self.failing.remove(&GroupId::ROOT);
         loop {
-            let (began, patience) =
-                (node.now(), self.patience(self.reaches_majority(GroupId::ROOT)));
-            if within(node, patience, node.read_barrier()).await == Some(Ok(())) {
+            let (began, timeout) =
+                (node.now(), self.timeout(self.reaches_majority(GroupId::ROOT)));
+            if with_timeout(node, timeout, node.read_barrier()).await == Some(Ok(())) {
                 return true;
             }
             if !self.should_retry(GroupId::ROOT, began) {
@@ -159,7 +166,8 @@ impl Gathering<'_> {
         }
     }
 
-    /// The local replica after a read barrier, or why there is none; `None` if it is no candidate.
+    /// Returns a view of the local replica after a read barrier, or the reason why the barrier
+    /// failed. Returns `None` if there is no usable local replica.
     async fn try_local(
         &self,
         group: GroupId,
@@ -174,26 +182,27 @@ impl Gathering<'_> {
             return Some(Err("no quorum".into()));
         }
         let barrier = replica.read_barrier_in_any_phase();
-        Some(match within(self.node, self.patience(has_majority), barrier).await {
+        Some(match with_timeout(self.node, self.timeout(has_majority), barrier).await {
             Some(Ok(())) => Ok(complete_view(&replica, listed)?),
             Some(Err(error)) => Err(errors::row(&error).1.to_string()),
             None => Err("no quorum".into()),
         })
     }
 
-    /// Goes on from the result of `try_local`. `None` if the keyspace is to be tried again.
+    /// Chooses a keyspace's source, given the result of `try_local`. Returns `None` if the keyspace
+    /// should be retried.
     async fn resolve(
         &mut self,
         group: GroupId,
         listed: &Listed,
         local: Option<Result<KeyspaceView, String>>,
-    ) -> Option<Found> {
+    ) -> Option<Source> {
         let (node, root) = (self.node, self.node.root());
         if listed.keyspace.phase == Phase::Loading {
-            return Some(Found::Missing("the keyspace's restore has not finished".into()));
+            return Some(Source::Missing("the keyspace's restore has not finished".into()));
         }
         if root.catalogue.is_destroyed(group) {
-            return Some(Found::Missing("the keyspace was deleted".into()));
+            return Some(Source::Missing("the keyspace was deleted".into()));
         }
         let mut failures = Vec::new();
         let mut failed = |member, why: &str| {
@@ -202,9 +211,10 @@ impl Gathering<'_> {
         let mut others = self.voters(group);
         others.remove(&node.member_id());
         match local {
-            Some(Ok(view)) => return Some(Found::Confirmed(view)),
+            Some(Ok(view)) => return Some(Source::Confirmed(view)),
             Some(Err(why)) => {
-                // The other replicas ask the same quorum, so they are tried only if this one is unusable.
+                // The other replicas depend on the same quorum, so they are tried only if the local
+                // replica is unusable.
                 if self.fallback(group, listed).await.is_some() || !self.reaches_majority(group) {
                     others.clear();
                 }
@@ -212,16 +222,16 @@ impl Gathering<'_> {
             }
             None => {}
         }
-        // An export needs the default keyspace's quorum as well.
-        let patience = self.patience(self.is_confirmed && self.reaches_majority(group));
+        // An export also needs the default keyspace's quorum.
+        let timeout = self.timeout(self.is_confirmed && self.reaches_majority(group));
         let began = node.now();
         for member in others {
             if !node.reaches(member) {
                 failed(member, "unreachable");
                 continue;
             }
-            match self.fetcher.fetch(&listed.keyspace.name, member, patience).await {
-                Ok(file) => return Some(Found::Export(file)),
+            match self.fetcher.fetch(&listed.keyspace.name, member, timeout).await {
+                Ok(file) => return Some(Source::Export(file)),
                 Err(why) => failed(member, &why),
             }
         }
@@ -229,15 +239,16 @@ impl Gathering<'_> {
             return None;
         }
         Some(match self.fallback(group, listed).await {
-            Some(view) => Found::Unconfirmed(view),
+            Some(view) => Source::Unconfirmed(view),
             None if failures.is_empty() => {
-                Found::Missing("no member has a complete replica".into())
+                Source::Missing("no member has a complete replica".into())
             }
-            None => Found::Missing(failures.join("; ")),
+            None => Source::Missing(failures.join("; ")),
         })
     }
 
-    /// The local replica as it is, unless it is still catching up or a quorum has gone on without it.
+    /// Returns a view of the local replica without a read barrier, unless the replica is still
+    /// catching up or the group has a quorum.
     async fn fallback(&self, group: GroupId, listed: &Listed) -> Option<KeyspaceView> {
         let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
         let replica = self.node.unfold(group).await.filter(|_| is_usable)?;
@@ -246,7 +257,7 @@ impl Gathering<'_> {
 }
 
 fn complete_view(replica: &NodeHandle, listed: &Listed) -> Option<KeyspaceView> {
-    // In this order: the view of a replica that has ended is empty.
+    // Take the view before checking `has_state`, because a removed replica's view is empty.
     let view = replica.view();
     (replica.has_state() && view.is_whole(listed.load.is_some())).then_some(view)
 }

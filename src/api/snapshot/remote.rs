@@ -1,12 +1,12 @@
-//! Fetches a keyspace from another member with `Keyspaces.Export`, through the peers' tunnel.
+//! Fetches a keyspace from another member with `Keyspaces.Export`, through the peer tunnel.
 //!
-//! The request carries the name of the user whom this member has authenticated, in the header by which
-//! the relay passes on a certificate's name, and the other member checks that user's rights again. The
-//! client's token is not passed on: it may expire while earlier keyspaces are fetched, and a member that
-//! has restarted does not know a simple token.
+//! The request carries the name of the user that this member authenticated, in the relay's header
+//! for certificate names. The other member checks that user's permissions again. The client's token
+//! is not forwarded, because it may expire while earlier keyspaces are fetched, and a restarted
+//! member does not know a simple token.
 
 use super::spool::Spool;
-use super::within;
+use super::with_timeout;
 use crate::api::caller::CertificateName;
 use crate::api::proto::etcdserverpb::SnapshotResponse;
 use crate::api::proto::quorate::KeyspaceExportRequest;
@@ -23,7 +23,8 @@ use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Streaming};
 
-/// The other member reads the keyspace's whole history before its first message.
+/// This timeout is long because the other member reads the keyspace's whole history before it sends
+/// the first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,7 +32,7 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Fetcher {
     node: NodeHandle,
     relay: Arc<Relay>,
-    /// `None` while auth is disabled.
+    /// The authenticated user, or `None` while auth is disabled.
     user: Option<String>,
     spool: Arc<Mutex<Spool>>,
 }
@@ -44,13 +45,13 @@ impl Fetcher {
         Fetcher { node: node.clone(), relay, user, spool }
     }
 
-    /// The keyspace's export, with its checksum verified. The member has `patience` to confirm with a
-    /// quorum that its replica is current.
+    /// Fetches a keyspace's export from `member` and verifies its checksum. `timeout` limits how
+    /// long that member may take to confirm with a quorum that its replica is current.
     pub async fn fetch(
         &self,
         name: &str,
         member: NodeId,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Arc<dyn File>, String> {
         let mut headers = http::HeaderMap::new();
         let via = Via { certificate: self.user.clone().map(CertificateName), ..Via::default() };
@@ -58,7 +59,7 @@ impl Fetcher {
         let mut request = Request::new(KeyspaceExportRequest { name: name.into() });
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         let mut client = KeyspacesClient::new(self.relay.to(&self.node, member));
-        let response = within(&self.node, patience, client.export(request)).await;
+        let response = with_timeout(&self.node, timeout, client.export(request)).await;
         let response = response.ok_or("the request timed out")?;
         let mut stream = response.map_err(|status| status.message().to_string())?.into_inner();
 
@@ -75,8 +76,9 @@ impl Fetcher {
         if message.blob != sum.finish() {
             return Err("the export failed its checksum".into());
         }
-        // Read to its end, so that the other member does not count the call as cancelled.
-        let _ = within(&self.node, MESSAGE_TIMEOUT, stream.message()).await;
+        // Read the stream to its end, so that the other member does not count the call as
+        // cancelled.
+        let _ = with_timeout(&self.node, MESSAGE_TIMEOUT, stream.message()).await;
         self.with_spool(move |spool| Ok(spool.keep(section))).await
     }
 
@@ -85,7 +87,7 @@ impl Fetcher {
         stream: &mut Streaming<SnapshotResponse>,
         timeout: Duration,
     ) -> Result<SnapshotResponse, String> {
-        match within(&self.node, timeout, stream.message()).await {
+        match with_timeout(&self.node, timeout, stream.message()).await {
             Some(Ok(Some(message))) => Ok(message),
             Some(Ok(None)) => Err("the export ended early".into()),
             Some(Err(status)) => Err(format!("the export failed: {}", status.message())),
@@ -93,7 +95,7 @@ impl Fetcher {
         }
     }
 
-    /// Runs disk work away from the threads that serve clients.
+    /// Runs blocking disk work on the long-read worker instead of a client thread.
     async fn with_spool<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Spool) -> Result<T, String> + Send + 'static,

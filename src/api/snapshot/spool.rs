@@ -1,8 +1,9 @@
-//! Holds other members' exports until the snapshot that contains them has been sent.
+//! Buffers other members' exports until the snapshot that contains them has been sent.
 //!
-//! A bbolt file states its size on its first page, so every export must have arrived before the first
-//! byte can be sent. Small exports stay in memory. The others go into one file beside the store, which is
-//! unlinked as soon as it is created: however the request or the process ends, its space is freed.
+//! A bbolt file states its size on its first page, so every export must arrive before the first
+//! byte can be sent. Small exports stay in memory. Larger ones go into one file next to the store.
+//! That file is unlinked as soon as it is created, so its space is freed however the request or the
+//! process ends.
 
 use crate::io::{Disk, File, OpenMode};
 use crate::types::StorageError;
@@ -11,12 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const FILE_NAME: &str = "snapshot.spool";
-/// What one snapshot may hold in memory, so that small keyspaces need no free disk space.
+/// Bytes that one snapshot may buffer in memory, so that small keyspaces need no free disk space.
 const MEMORY_BYTES: u64 = 4 << 20;
-/// What the spool always leaves free on the disk, to keep the member away from the NOSPACE alarm.
+/// Disk space that the spool always leaves free, so that it does not trigger the NOSPACE alarm.
 const FREE_BYTES_MIN: u64 = 512 << 20;
 
-/// Whether the error is the spool's, and so says nothing about the store.
+/// Returns whether the error concerns the spool file, and so does not indicate a problem with the
+/// store.
 pub fn is_spool_error(error: &StorageError) -> bool {
     match error {
         StorageError::Io { path, .. }
@@ -28,14 +30,15 @@ pub fn is_spool_error(error: &StorageError) -> bool {
     }
 }
 
-/// See the module's documentation. Its methods block, and belong in the queue of long reads; that they
-/// all run there, one after the other, also keeps two snapshots from racing for the file's name.
+/// Temporary storage for the exports of one snapshot. The methods block and must run on the
+/// long-read worker. That worker runs them one at a time, which also keeps two snapshots from
+/// racing for the file name.
 #[derive(Debug)]
 pub struct Spool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     file: Option<Arc<dyn File>>,
-    /// Taken by the sections that were kept.
+    /// Bytes of the file that the kept sections occupy.
     file_bytes: u64,
     memory_bytes: u64,
 }
@@ -45,7 +48,8 @@ impl Spool {
         Spool { disk, dir: dir.into(), file: None, file_bytes: 0, memory_bytes: 0 }
     }
 
-    /// Space for one export. The next call reuses it unless the section is passed to `keep`.
+    /// Reserves space for one export. The next call reuses the space unless the section is passed
+    /// to `keep`.
     pub fn reserve(&mut self, len: u64) -> Result<Section, String> {
         let path = self.dir.join(FILE_NAME);
         if len <= MEMORY_BYTES - self.memory_bytes {
@@ -56,7 +60,7 @@ impl Spool {
         if let Some(file) = &self.file {
             file.set_len(self.file_bytes).map_err(text)?;
         }
-        // The spool takes at most half of what would be free without it.
+        // The spool takes at most half of the space that would be free without it.
         let end = self.file_bytes.saturating_add(len);
         let needed = len.saturating_add(end.max(FREE_BYTES_MIN));
         let free = self.disk.free_bytes(&self.dir).map_err(text)?;
@@ -73,7 +77,8 @@ impl Spool {
             Some(file) => file.clone(),
             None => self.file.insert(create(&*self.disk, &path).map_err(text)?).clone(),
         };
-        // A failed write would poison the file for the sections before this one; this does not.
+        // Allocate first: a failed write would poison the file for the earlier sections, whereas a
+        // failed allocation does not.
         file.allocate(end).map_err(text)?;
         Ok(Section { path, backing: Backing::File(file, self.file_bytes), len, filled: 0 })
     }
@@ -89,7 +94,7 @@ impl Spool {
 }
 
 fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn File>, StorageError> {
-    // An empty file is left if the process is killed between the two calls below.
+    // An empty file remains if a process was killed between the `open` and the `unlink` below.
     if disk.exists(path)? {
         disk.unlink(path)?;
     }
@@ -98,7 +103,7 @@ fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn File>, StorageError> {
     Ok(file)
 }
 
-/// One export: appended to while it arrives, then a read-only file.
+/// One export in the spool. It is appended to while it arrives, and then used as a read-only file.
 #[derive(Debug)]
 pub struct Section {
     path: PathBuf,
@@ -110,7 +115,7 @@ pub struct Section {
 #[derive(Debug)]
 enum Backing {
     Memory(Vec<u8>),
-    /// With the section's offset in the file.
+    /// The spool file, and the section's offset in it.
     File(Arc<dyn File>, u64),
 }
 

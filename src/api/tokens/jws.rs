@@ -1,5 +1,5 @@
-//! The signed envelope of a token (RFC 7515, compact form), with the methods and key files that
-//! etcd takes. The method is fixed by the configuration; a token's header never selects it.
+//! JSON Web Signatures (RFC 7515, compact form), with the signing methods and key files that etcd
+//! accepts. The configuration fixes the method; a token's header never selects it.
 
 use crate::tls::keys::{Curve, Hash, PrivateKey, PublicKey, Scheme};
 use crate::tls::pem::Pem;
@@ -48,7 +48,8 @@ enum Keys {
 }
 
 impl Jws {
-    /// `private` and `public` are the contents of the key files.
+    /// Creates a signer for the method `name`. `private` and `public` are the contents of the key
+    /// files.
     pub fn new(name: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Jws, String> {
         let (name, method) = METHODS.into_iter().find(|(it, _)| *it == name).ok_or_else(|| {
             let names = METHODS.map(|(name, _)| name).join(", ");
@@ -67,7 +68,7 @@ impl Jws {
         Ok(jws)
     }
 
-    /// `None` without a private key.
+    /// Returns a signed token with `claims`, or `None` without a private key.
     pub fn sign(&self, claims: &Value) -> Option<String> {
         let header = json!({ "alg": self.method, "typ": "JWT" });
         let message = [header, claims.clone()].map(|it| BASE64.encode(it.to_string())).join(".");
@@ -84,7 +85,8 @@ impl Jws {
         Some(format!("{message}.{}", BASE64.encode(signature)))
     }
 
-    /// The claims of a token whose signature is valid. Nothing is parsed before that is known.
+    /// Returns the claims of a token whose signature is valid. The JSON is parsed only after the
+    /// signature has been verified.
     pub fn verify(&self, token: &str) -> Option<Map<String, Value>> {
         let (message, signature) = token.rsplit_once('.')?;
         let signature = BASE64.decode(signature).ok()?;
@@ -161,7 +163,7 @@ impl Keys {
         Ok(Keys::Pair { scheme, private: private.map(Box::new), public })
     }
 
-    /// The whole file is the secret, including a final newline.
+    /// Creates an HMAC key. The whole file is the secret, including a final newline.
     fn secret(hash: Hash, file: Option<&[u8]>) -> Result<Keys, String> {
         let secret =
             file.ok_or("priv-key is needed: set it to the file that contains the HMAC secret")?;
@@ -186,7 +188,7 @@ impl Keys {
     }
 }
 
-/// Reads the first PEM block, whatever its label.
+/// Parses the first PEM block as a private key, whatever its label.
 fn private_key(file: &[u8]) -> Result<PrivateKey, String> {
     let pem = Pem::parse(file);
     PrivateKey::from_block(pem.blocks.first().ok_or_else(|| pem.missing("private key"))?)
