@@ -1,9 +1,9 @@
-//! `--force-new-cluster`: one member's data becomes a cluster of one, because the other members are
-//! permanently lost.
+//! `--force-new-cluster`: turns one member's data into a single-member cluster after the other
+//! members are permanently lost.
 //!
-//! The flag is easily left in a unit file, and it is dangerous: the members that it removes would go
-//! on as the same cluster if they still had a quorum. So it does nothing if this member is already
-//! the only one, or if any other member answers. The member then starts as it would without it.
+//! The flag is easily left in a unit file, and it is dangerous: if the removed members still had a
+//! quorum, they would continue as the same cluster. It therefore has no effect if this member is
+//! already the only one, or if any other member responds. The member then starts normally.
 
 use super::StartError;
 use crate::io::{Io, OverlayDisk, TaskKind};
@@ -16,16 +16,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Makes the member in the data directory the only one of its cluster, if no other answers. Its whole
-/// WAL is applied: an entry after its commit index may have been acknowledged, and no member is left
-/// that could know otherwise.
+/// Makes the member in the data directory the only member of its cluster, unless another member
+/// responds. The whole WAL is applied, because an entry after the local commit index may have been
+/// acknowledged, and no other member remains to say otherwise.
 pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), StartError> {
     let failed = |error: BootError| StartError::boot(error, &config.data_dir);
     let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref());
     // Without data the member bootstraps or joins as it would without the flag.
     let Some((identity, root)) = found.map_err(failed)? else { return Ok(()) };
-    // The checkpoint may lack members that were added since. Recovery repairs files, so it runs on an overlay
-    // until nothing can be refused any more.
+    // The checkpoint may lack members that were added later, so replay the WAL. Recovery repairs
+    // files, so it runs on an overlay while the start can still be refused.
     let overlay = Arc::new(OverlayDisk::new(io.disk.clone()));
     let replayed = survivor::caught_up(overlay, config.clone(), Tail::Kept)
         .map(|member| member.state.applier.root())
@@ -69,7 +69,7 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
     Ok(())
 }
 
-/// The members that answer as part of `cluster`. All are asked concurrently.
+/// Returns the members that respond as part of `cluster`. All are queried concurrently.
 async fn reachable(io: &Io, members: &[Member], cluster: ClusterId) -> Vec<String> {
     let mut answers = Vec::new();
     for member in members {

@@ -1,9 +1,11 @@
-//! Who a member is, when it has data already: its data directory decides, as in etcd, and flags
-//! that say something else are one warning. Containers are made anew, members move and are
-//! renamed, and unit files keep the cluster of the first day.
+//! Checks the flags against the identity in an existing data directory.
 //!
-//! Refused is only what is surely a mix-up: the directory of another member of the cluster, and
-//! that of a cluster which the members in the flags do not belong to.
+//! As in etcd, the data directory takes precedence, and flags that differ cause a single warning.
+//! Differences are normal: containers are recreated, members move or are renamed, and unit files
+//! keep their original `--initial-cluster`.
+//!
+//! Only clear mix-ups are refused: a directory that belongs to another member of the cluster, or
+//! to a different cluster than the members in the flags.
 
 use super::names::Names;
 use super::options::{ClusterOptions, ClusterState, joined};
@@ -15,7 +17,8 @@ use crate::transport::roster;
 use crate::types::url::Url;
 use crate::types::{ClusterId, Member, NodeId};
 
-/// Compares the options with the member in the data directory, whose membership is `root`.
+/// Compares the options with the member in the data directory. `root` has that member's view of the
+/// membership.
 pub(super) async fn check(
     io: &Io,
     options: &Options,
@@ -30,17 +33,17 @@ pub(super) async fn check(
         node,
         cluster
     );
-    let row = root.members.get(&node);
-    let renamed = row.filter(|row| !row.name.is_empty() && row.name != config.name);
+    let member = root.members.get(&node);
+    let renamed = member.filter(|member| !member.name.is_empty() && member.name != config.name);
     let namesake = root.members.values().find(|other| other.name == config.name);
-    if let (Some(row), Some(other)) = (renamed, namesake) {
+    if let (Some(member), Some(other)) = (renamed, namesake) {
         return Err(StartError::Identity(format!(
             "{belongs}. That member is named \"{}\", but --name=\"{}\" is the name of a different \
              member, {}: give each member its own --data-dir",
-            row.name, other.name, other.id
+            member.name, other.name, other.id
         )));
     }
-    if !relates(config, row, root)
+    if !flags_match_cluster(config, member, root)
         && let Some((url, other)) = another_cluster(io, config, cluster).await
     {
         return Err(StartError::Identity(format!(
@@ -50,18 +53,18 @@ pub(super) async fn check(
     }
 
     let mut differences = Vec::new();
-    if let Some(row) = renamed {
+    if let Some(member) = renamed {
         differences.push(format!(
             "--name={} (the member is renamed; its previous name was {})",
-            config.name, row.name
+            config.name, member.name
         ));
     }
-    // What would be discovered now says nothing about then.
-    let is_told = config.state == ClusterState::New && !config.uses_discovery;
-    if is_told && config.cluster_id() != cluster {
+    // With discovery, the current member list says nothing about the initial one.
+    let has_initial_cluster = config.state == ClusterState::New && !config.uses_discovery;
+    if has_initial_cluster && config.cluster_id() != cluster {
         differences.push("--initial-cluster or --initial-cluster-token".to_string());
     }
-    let urls = row.map(urls_of).unwrap_or_default();
+    let urls = member.map(urls_of).unwrap_or_default();
     if !urls.is_empty() && urls != config.advertise_peer_urls {
         let mut names = Names::default();
         names.learn(urls.iter().chain(&config.advertise_peer_urls).collect(), io).await;
@@ -87,15 +90,17 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Whether the flags know anybody of the directory's cluster.
-fn relates(config: &ClusterOptions, row: Option<&Member>, root: &RootState) -> bool {
-    let known = |row: &Member| root.members.contains_key(&row.id) || root.removed.contains(&row.id);
-    let began = |row: &Member| membership::member_id(&row.peer_urls, &config.token, None) == row.id;
-    // A member that was about to join has heard of nobody.
-    root.members.is_empty() || config.members().iter().any(known) || row.is_some_and(began)
+/// Returns whether the flags describe any current or removed member of the data directory's
+/// cluster.
+fn flags_match_cluster(config: &ClusterOptions, member: Option<&Member>, root: &RootState) -> bool {
+    let known = |member: &Member| root.members.contains_key(&member.id) || root.removed.contains(&member.id);
+    let is_initial = |member: &Member| membership::member_id(&member.peer_urls, &config.token, None) == member.id;
+    // The membership is empty if the member stopped before it finished joining.
+    root.members.is_empty() || config.members().iter().any(known) || member.is_some_and(is_initial)
 }
 
-/// The first of the other members in the flags that is of another cluster than the data.
+/// Asks the other members in the flags until one responds. Returns its URL and cluster ID if that
+/// cluster is not `found`.
 async fn another_cluster(
     io: &Io,
     config: &ClusterOptions,
@@ -105,16 +110,16 @@ async fn another_cluster(
         match roster::ask(io, &url.address()).await {
             Ok(roster) if roster.cluster == found => return None,
             Ok(roster) => return Some((url.clone(), roster.cluster)),
-            // Who does not answer proves nothing.
+            // An unreachable member proves nothing.
             Err(_) => {}
         }
     }
     None
 }
 
-/// What was checked when it was added.
-pub(super) fn urls_of(row: &Member) -> Vec<Url> {
-    let mut urls: Vec<Url> = row.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+/// Returns a member's peer URLs, parsed and sorted. They were validated when the member was added.
+pub(super) fn urls_of(member: &Member) -> Vec<Url> {
+    let mut urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
     urls.sort();
     urls
 }

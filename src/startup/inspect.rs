@@ -1,5 +1,5 @@
-//! Describes what is in a data directory and a WAL directory, as the input of the decision table.
-//! It only reads: not even a lock file is created.
+//! Describes the contents of a data directory and a WAL directory, as input for the decision table.
+//! Inspection only reads; it does not even create a lock file.
 
 use super::takeover;
 use crate::backup::EtcdDirectory;
@@ -12,31 +12,32 @@ use crate::wal::{Wal, WalOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Where the flags say that a member's files are.
+/// The location of a member's files according to the flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
     pub data_dir: PathBuf,
-    /// `None` is `member/wal` in the data directory.
+    /// The WAL directory. `None` means `member/wal` in the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// etcd's default directory, `NAME.etcd`, if `data_dir` is only our default. It is used when it
-    /// holds a member and `data_dir` does not.
+    /// etcd's default directory, `NAME.etcd`, if `--data-dir` is not set. It is used if it holds a
+    /// member and `data_dir` does not.
     pub fallback_data_dir: Option<PathBuf>,
 }
 
-/// Everything that the decision table looks at.
+/// The input of the decision table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Found {
     pub data_dir: PathBuf,
-    /// A file that another process has locked. Nothing else has been read then.
+    /// A file that another process has locked. If this is set, nothing else has been read.
     pub locked: Option<PathBuf>,
     pub store: StoreFile,
-    /// The directory that the flags name.
+    /// The WAL directory that the flags name.
     pub wal: WalDir,
-    /// Other places that hold a WAL: the default one, and the `--wal-dir` of the last start.
+    /// Other directories that hold a WAL. The candidates are the default directory and the
+    /// `--wal-dir` of the last start.
     pub other_wals: Vec<WalDir>,
     pub last_wal_dir: Option<PathBuf>,
-    /// etcd's files in `member/`, or else in the directory of an interrupted takeover. An error says
-    /// why they cannot be read.
+    /// The etcd member in `member/`, or in the directory of an interrupted takeover. An error
+    /// explains why its files cannot be read.
     pub etcd: Option<Result<EtcdMember, String>>,
 }
 
@@ -45,15 +46,15 @@ pub(super) struct Found {
 pub(super) enum StoreFile {
     /// Nothing, or the store of an incomplete bootstrap.
     Absent,
-    /// No store, but the snapshot files that etcd keeps next to one.
+    /// There is no store, but there are etcd's snapshot files.
     EtcdSnapshotsOnly,
-    /// No store, but the data directory itself looks like a `member` directory.
+    /// There is no store, but the data directory itself looks like a `member` directory.
     OneLevelUp,
     /// A restore or a takeover has not completed.
     Restoring,
     Quorate,
     Etcd,
-    /// Written by a later release.
+    /// A store in the given format, written by a later release.
     NewerFormat(u32),
     Damaged(String),
 }
@@ -62,20 +63,21 @@ pub(super) enum StoreFile {
 pub(super) struct WalDir {
     pub path: PathBuf,
     pub quorate: QuorateWal,
-    /// Whether there are segments of etcd's WAL.
+    /// Whether the directory has segments of an etcd WAL.
     pub has_etcd: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum QuorateWal {
     Absent,
-    /// It belongs to the store. `is_ahead` if it has more batches than the WAL that the flags name.
+    /// The WAL belongs to the store. `is_ahead` is true if it has more batches than the WAL that
+    /// the flags name.
     Own {
         is_ahead: bool,
     },
-    /// An incomplete bootstrap of this data directory has created it.
+    /// The WAL is left over from an incomplete bootstrap of this data directory.
     Leftover,
-    /// It belongs to a store that is not here.
+    /// The WAL belongs to a store that is not in this data directory.
     Foreign {
         cluster: ClusterId,
         node: NodeId,
@@ -83,13 +85,13 @@ pub(super) enum QuorateWal {
     Damaged(String),
 }
 
-/// What etcd's files say of their member.
+/// The state of an etcd member according to its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EtcdMember {
-    /// Restored from a snapshot, and never started.
+    /// Whether the member was restored from a snapshot and never started.
     pub is_fresh: bool,
     pub is_alone: bool,
-    /// The database holds every entry of the WAL.
+    /// Whether the database contains every entry of the WAL.
     pub is_applied: bool,
 }
 
@@ -109,7 +111,7 @@ pub(super) fn inspect(
         last_wal_dir: None,
         etcd: None,
     };
-    // Held while reading: the files of a running member would look damaged.
+    // Hold the lock while reading, because the files of a running member would look damaged.
     let _lock = match boot::lock_existing(&**disk, data_dir) {
         Err(StorageError::Locked { path }) => return Ok(Found { locked: Some(path), ..found }),
         taken => taken?,
@@ -124,7 +126,7 @@ pub(super) fn inspect(
     found.last_wal_dir = boot::last_wal_dir(&**disk, data_dir)?;
     let places = [Some(&default_wal), found.last_wal_dir.as_ref()];
     for path in places.into_iter().flatten().filter(|path| !is_same_path(path, wal_path)) {
-        // A place that the flags no longer name may be gone or unreadable.
+        // A directory that the flags no longer name may be missing or unreadable.
         let Ok(mut other) = wal_in(disk, data_dir, path, identity) else { continue };
         if let (QuorateWal::Own { .. }, QuorateWal::Own { is_ahead }) =
             (&found.wal.quorate, &mut other.quorate)
@@ -150,7 +152,8 @@ fn is_same_path(a: &Path, b: &Path) -> bool {
     a == b || std::path::absolute(a).is_ok_and(|a| std::path::absolute(b).is_ok_and(|b| a == b))
 }
 
-/// etcd holds a flock on its database and record locks on the WAL segments that it still needs.
+/// Returns a file that a running etcd has locked, if any. etcd holds a flock on its database, and
+/// record locks on the WAL segments that it still needs.
 fn locked_by_etcd(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -166,13 +169,14 @@ fn locked_by_etcd(
     Ok(None)
 }
 
-fn head_of(disk: &dyn Disk, path: &Path) -> Result<[u8; 24], StorageError> {
+fn read_header(disk: &dyn Disk, path: &Path) -> Result<[u8; 24], StorageError> {
     let mut head = [0; 24];
     disk.open(path, OpenMode::Read)?.read_at(&mut head, 0)?;
     Ok(head)
 }
 
-/// Also returns the identity of a Quorate store, complete or being restored.
+/// Classifies the store file. For a Quorate store, complete or being restored, it also returns the
+/// store's identity.
 fn store_file(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,
@@ -197,7 +201,7 @@ fn store_file(
         };
         return Ok((file, None));
     }
-    let head = head_of(&**disk, &path)?;
+    let head = read_header(&**disk, &path)?;
     if bbolt::is_bbolt(&head) {
         return Ok((StoreFile::Etcd, None));
     }
@@ -268,9 +272,9 @@ pub(super) struct Defaults<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Occupant {
     Nobody,
-    /// What an etcd server has run on, as it is left behind by a migration.
+    /// A directory that an etcd server has run on, such as one left behind by a migration.
     UsedByEtcd,
-    /// A fresh restore, a Quorate member, or anything else that may be meant to be started.
+    /// A fresh restore, a Quorate member, or anything else that the operator may intend to start.
     Member,
 }
 
@@ -292,14 +296,14 @@ pub(super) fn defaults<'a>(
     let member_dir = fallback.join("member");
     let is_used_by_etcd = || {
         let etcd = || etcd_member(disk, &member_dir, location.wal_dir.as_deref());
-        head_of(&**disk, &member_dir.join("snap/db")).is_ok_and(|head| bbolt::is_bbolt(&head))
+        read_header(&**disk, &member_dir.join("snap/db")).is_ok_and(|head| bbolt::is_bbolt(&head))
             && !etcd().is_ok_and(|etcd| etcd.is_fresh)
     };
     let in_fallback = match is_occupied(fallback) {
         Ok(false) => Occupant::Nobody,
         Ok(true) if is_used_by_etcd() => Occupant::UsedByEtcd,
         Ok(true) => Occupant::Member,
-        // etcd's directory may belong to another user.
+        // etcd's directory may be unreadable because another user owns it.
         Err(_) if is_default_occupied => Occupant::UsedByEtcd,
         Err(error) => return Err(error),
     };

@@ -1,9 +1,9 @@
-//! How a member without data joins a cluster that runs: it asks the members of
-//! `--initial-cluster` who is in it, and finds itself in the answer by its peer URLs.
+//! Joins a member without data to a running cluster. The member requests the member list from the
+//! peers in `--initial-cluster`, and finds itself in that list by its peer URLs.
 //!
-//! etcd's checks, with etcd's words where operators search for them: every member must be in
-//! `--initial-cluster` with the same URLs, and nobody else. Each refusal is one line that says
-//! what to do. Nothing is written before all of them have passed.
+//! The checks are etcd's: `--initial-cluster` must list exactly the cluster's members, with the
+//! same URLs. Each error is one line that gives the remedy, and contains the etcd text that
+//! operators search for. Nothing is written until all checks have passed.
 
 use super::identity::urls_of;
 use super::names::Names;
@@ -16,33 +16,35 @@ use crate::types::version::QUORATE_VERSION;
 use crate::types::{ClusterId, Member, NodeId};
 use std::time::Duration;
 
-/// A member that was asked may not have applied the addition yet: looks, and the time between two.
-const LOOKS: u32 = 5;
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+/// Number of attempts to fetch a matching member list. A peer may not have applied the addition of
+/// this member yet.
+const ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// A joining member's place in the running cluster.
-pub(super) struct Place {
+/// The IDs that a joining member gets from the running cluster.
+pub(super) struct Assignment {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Of the cluster's initial state, if the member that answered knows it.
+    /// The fingerprint of the cluster's initial state, if the responding member knows it.
     pub fingerprint: Option<Fingerprint>,
 }
 
-/// Asks the other members which cluster this is, and which of its members the options describe.
-pub(super) async fn find_place(
+/// Asks the other members for the cluster's ID and for the ID of the member that the options
+/// describe.
+pub(super) async fn find_assignment(
     io: &Io,
     config: &ClusterOptions,
     learners_max: usize,
-) -> Result<Place, String> {
+) -> Result<Assignment, String> {
     let me = config.own_entry()?;
     let mut urls = config.other_peer_urls();
     urls.sort();
     let mut names = Names::default();
     let mut failures = Vec::new();
     let mut refusal = None;
-    for look in 0..LOOKS {
-        if look > 0 {
-            io.clock.sleep_until(io.clock.now() + LOOK_AGAIN).await;
+    for attempt in 0..ATTEMPTS {
+        if attempt > 0 {
+            io.clock.sleep_until(io.clock.now() + RETRY_DELAY).await;
         }
         let mut answered = Vec::new();
         for url in urls {
@@ -60,7 +62,7 @@ pub(super) async fn find_place(
                     match assign(config, learners_max, me, &roster, &names) {
                         Ok(node) => {
                             let fingerprint = Fingerprint::in_version(&roster.server_version);
-                            return Ok(Place { cluster: roster.cluster, node, fingerprint });
+                            return Ok(Assignment { cluster: roster.cluster, node, fingerprint });
                         }
                         Err(why) => {
                             refusal = Some(why);
@@ -90,7 +92,7 @@ pub(super) async fn find_place(
     }))
 }
 
-/// This member's id in the cluster, if the configuration describes that cluster.
+/// Checks the options against the cluster's member list, and returns this member's ID.
 fn assign(
     config: &ClusterOptions,
     learners_max: usize,
@@ -107,23 +109,24 @@ fn assign(
             roster.server_version.escape_debug()
         ));
     }
-    let is = |row: &Member, entry: &InitialMember| names.same(&urls_of(row), &entry.peer_urls);
+    let is = |member: &Member, entry: &InitialMember| names.same(&urls_of(member), &entry.peer_urls);
     let invalid = |why: String| {
-        let rows: Vec<String> = roster.members.iter().map(shown).collect();
+        let rows: Vec<String> = roster.members.iter().map(describe_member).collect();
         format!(
             "error validating peerURLs {{ClusterID:{} Members:[{}]}}: {why}",
             roster.cluster,
             rows.join(" ")
         )
     };
-    let own = roster.members.iter().find(|row| is(row, me));
+    let own = roster.members.iter().find(|member| is(member, me));
     if own.is_none()
         && !config
             .initial_cluster
             .iter()
-            .any(|entry| entry.name != me.name && !roster.members.iter().any(|row| is(row, entry)))
+            .any(|entry| entry.name != me.name && !roster.members.iter().any(|member| is(member, entry)))
     {
-        // All others are right: the usual mistake.
+        // All other entries match, so this member was probably not added, which is the usual
+        // mistake.
         let count = match roster.members.len() == config.initial_cluster.len() {
             true => "unmatched member while checking PeerURLs",
             false => "member count is unequal",
@@ -144,16 +147,16 @@ fn assign(
             config.initial_cluster.len()
         )));
     }
-    for row in &roster.members {
-        if !config.initial_cluster.iter().any(|entry| is(row, entry)) {
+    for member in &roster.members {
+        if !config.initial_cluster.iter().any(|entry| is(member, entry)) {
             return Err(invalid(format!(
                 "unmatched member while checking PeerURLs: no match found for existing member {}: \
                  --initial-cluster must match \"etcdctl member list\"",
-                shown(row)
+                describe_member(member)
             )));
         }
     }
-    let learners = roster.members.iter().filter(|row| row.is_learner).count();
+    let learners = roster.members.iter().filter(|member| member.is_learner).count();
     if learners > learners_max {
         return Err(format!(
             "membership: too many learner members in cluster: it has {learners}, --max-learners \
@@ -172,8 +175,8 @@ fn assign(
     Ok(own.id)
 }
 
-fn shown(row: &Member) -> String {
-    format!("({}, {})", row.id, row.peer_urls.join(","))
+fn describe_member(member: &Member) -> String {
+    format!("({}, {})", member.id, member.peer_urls.join(","))
 }
 
 #[cfg(test)]
@@ -183,21 +186,21 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(0xc1);
 
-    fn row(id: u64, name: &str, url: &str) -> Member {
+    fn member(id: u64, name: &str, url: &str) -> Member {
         let peer_urls = vec![url.to_string()];
         Member { id: NodeId(id), name: name.to_string(), peer_urls, ..Member::default() }
     }
 
-    /// Two members and one that was added and has not started.
+    /// Returns a member list with two started members and one that was added but has not started.
     fn roster() -> Roster {
         Roster {
             protocol_version: PROTOCOL_VERSION,
             server_version: "0".to_string(),
             cluster: CLUSTER,
             members: vec![
-                row(1, "a", "http://127.0.0.1:1"),
-                row(2, "b", "http://10.0.0.2:2"),
-                row(3, "", "http://10.0.0.3:3"),
+                member(1, "a", "http://127.0.0.1:1"),
+                member(2, "b", "http://10.0.0.2:2"),
+                member(3, "", "http://10.0.0.3:3"),
             ],
         }
     }
@@ -226,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_is_told_in_one_line_with_etcds_words() {
+    fn each_error_is_one_line_with_etcds_text() {
         let mut added_not = roster();
         added_not.members.pop();
         let mut taken = roster();

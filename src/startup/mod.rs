@@ -1,5 +1,5 @@
-//! Starts a member: from options and whatever is on disk to a running member, or to an error that
-//! gives the cause and the remedy.
+//! Starts a member from its options and the files on disk. The result is a running member, or an
+//! error that gives the cause and the remedy.
 //!
 //! ```text
 //! inspect   read what is in the data directory and the WAL directory
@@ -9,9 +9,9 @@
 //! node::start::open
 //! ```
 //!
-//! A start never removes data, and a start that is refused changes no byte. Everything goes through
-//! `Io`, so the server and the simulator run the same code. Flags, signals, client ports and
-//! discovery are the caller's.
+//! A start never removes data, and a refused start writes nothing. All I/O goes through `Io`, so
+//! the server and the simulator run the same code. The caller handles flags, signals, client ports
+//! and discovery.
 
 mod force;
 mod identity;
@@ -45,13 +45,13 @@ use std::sync::Arc;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The files are not those of one member, or not where the options say.
+    /// The files do not belong to a single member, or are not where the options say.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The options do not describe a member of a new cluster.
     #[error("{0}")]
     Options(String),
-    /// The data directory belongs to another member or cluster than the options describe.
+    /// The data directory belongs to a different member or cluster than the options describe.
     #[error("{0}")]
     Identity(String),
     /// The cluster to join could not be reached, or does not expect this member.
@@ -73,7 +73,7 @@ impl StartError {
     }
 }
 
-/// What a start would do, and in which directory.
+/// The action that a start would take, and the data directory that it would use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Plan {
@@ -106,9 +106,10 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
     Ok(Plan { action: table::decide(&found)?, data_dir })
 }
 
-/// Starts the member that the options and its files describe. End it with `node::start::close`.
+/// Starts the member that the options and the files describe. Stop it with `node::start::close`.
 pub fn start(io: &Io, options: Options) -> BoxFutureRef<'_, Result<Running, StartError>> {
-    // Boxed so that it is compiled, and optimised, with the library and not with the caller.
+    // The future is boxed so that it is compiled and optimised with the library instead of the
+    // caller.
     Box::pin(starting(io, options))
 }
 
@@ -122,7 +123,7 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
         Action::Bootstrap => takeover::warn_of_kept_files(&*io.disk, &data_dir),
         Action::Serve => {}
     }
-    // After a takeover the options have been compared with etcd's files already.
+    // A takeover has already checked the options against etcd's files.
     let is_checked = matches!(action, Action::TakeOver | Action::ResumeTakeover);
     let (boot, inherited) = identify(io, &options, is_checked).await?;
     if let Some(fingerprint) = inherited {
@@ -142,14 +143,15 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
     Ok(running)
 }
 
-/// `options.boot` with the identity of the member filled in: that of the data directory if it holds
-/// a member, else the one that the options describe. Changes nothing, and does not apply the
-/// decision table.
+/// Returns `options.boot` with the member's identity filled in. The identity comes from the data
+/// directory if that holds a member, and otherwise from the options. This writes nothing and does
+/// not apply the decision table.
 pub async fn boot_config(io: &Io, options: &Options) -> Result<BootConfig, StartError> {
     Ok(identify(io, options, false).await?.0)
 }
 
-/// See `boot_config`. For a member that joins, also returns the cluster's fingerprint.
+/// Implements `boot_config`. For a joining member, it also returns the fingerprint of the cluster's
+/// initial state.
 async fn identify(
     io: &Io,
     options: &Options,
@@ -167,11 +169,11 @@ async fn identify(
             (found.cluster, found.node, Founding::Never)
         }
         None if cluster.state == ClusterState::Existing => {
-            let place = join::find_place(io, cluster, boot.core.learners_max)
+            let assignment = join::find_assignment(io, cluster, boot.core.learners_max)
                 .await
                 .map_err(StartError::Join)?;
-            inherited = place.fingerprint;
-            (place.cluster, place.node, Founding::Join)
+            inherited = assignment.fingerprint;
+            (assignment.cluster, assignment.node, Founding::Join)
         }
         None => new_cluster(io, cluster).await.map_err(StartError::Options)?,
     };
@@ -182,7 +184,8 @@ async fn identify(
     Ok((boot, inherited))
 }
 
-/// This member as one of the initial members of a new cluster.
+/// Returns the cluster ID, this member's ID and the initial members for bootstrapping a new
+/// cluster.
 async fn new_cluster(
     io: &Io,
     cluster: &ClusterOptions,
@@ -193,7 +196,8 @@ async fn new_cluster(
         names.learn(own.peer_urls.iter().chain(&cluster.advertise_peer_urls).collect(), io).await;
     }
     cluster.check_bootstrap(&names)?;
-    // The other members compute the ID from the list, whatever this member advertises.
+    // Derive the ID from `--initial-cluster`, as the other members do, and not from the advertised
+    // URLs.
     let members = cluster.members();
     let node = members.iter().find(|member| member.name == own.name).expect("it has an entry").id;
     Ok((cluster.cluster_id(), node, Founding::New { members, groups: Vec::new() }))

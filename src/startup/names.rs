@@ -1,6 +1,5 @@
-//! Whether URLs mean the same place. As in etcd, host names are resolved before they are compared,
-//! and a name that cannot be resolved yet is asked for again: at a machine's start the network may
-//! come up later than the member.
+//! Compares URLs by the addresses that they resolve to, as etcd does. A failed lookup is retried,
+//! because at boot the network may come up later than the member.
 
 use crate::io::Io;
 use crate::types::url::Url;
@@ -8,25 +7,26 @@ use core::net::{IpAddr, Ipv4Addr};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long names are asked for, and the time between two attempts.
-const PATIENCE: Duration = Duration::from_secs(10);
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How long failed lookups are retried.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The addresses of the names that were looked up.
+/// A cache of resolved host names.
 #[derive(Debug, Default)]
 pub struct Names {
     known: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Names {
-    /// Looks the URLs' hosts up.
+    /// Resolves the hosts of `urls` and caches their addresses. A host that cannot be resolved in
+    /// time is later compared as text.
     pub async fn learn(&mut self, urls: Vec<&Url>, io: &Io) {
-        let mut open = urls;
-        open.retain(|url| !self.knows(url));
-        let until = io.clock.now() + PATIENCE;
-        while !open.is_empty() {
+        let mut unresolved = urls;
+        unresolved.retain(|url| !self.is_resolved(url));
+        let until = io.clock.now() + RESOLVE_TIMEOUT;
+        while !unresolved.is_empty() {
             let mut failure = None;
-            for url in std::mem::take(&mut open) {
+            for url in std::mem::take(&mut unresolved) {
                 match io.net.resolve(url.host().to_string()).await {
                     Ok(found) => {
                         let found = found.iter().map(IpAddr::to_canonical).collect();
@@ -34,7 +34,7 @@ impl Names {
                     }
                     Err(error) => {
                         failure = Some((url.to_string(), error));
-                        open.push(url);
+                        unresolved.push(url);
                     }
                 }
             }
@@ -49,11 +49,11 @@ impl Names {
                 return;
             }
             tracing::warn!(url, %error, "failed to resolve URL Host; retrying");
-            io.clock.sleep_until(io.clock.now() + ASK_AGAIN).await;
+            io.clock.sleep_until(io.clock.now() + RETRY_DELAY).await;
         }
     }
 
-    fn knows(&self, url: &Url) -> bool {
+    fn is_resolved(&self, url: &Url) -> bool {
         url.scheme().is_unix()
             || literal(url.host()).is_some()
             || self.known.contains_key(url.host())
@@ -69,11 +69,11 @@ impl Names {
             return false;
         }
         let there = self.addresses(b.host());
-        // A host may have several addresses: one in common will do.
+        // A host may have several addresses, and one in common is enough.
         a.host() == b.host() || self.addresses(a.host()).iter().any(|ip| there.contains(ip))
     }
 
-    /// Whether both lists are the same places, in any order.
+    /// Returns whether both lists refer to the same endpoints, in any order.
     pub fn same(&self, a: &[Url], b: &[Url]) -> bool {
         let mut left: Vec<&Url> = b.iter().collect();
         a.len() == b.len()
@@ -84,7 +84,8 @@ impl Names {
     }
 }
 
-/// What needs no look-up. `localhost` is this machine whatever the resolver says.
+/// Returns the address of a host that needs no lookup: an IP literal, or `localhost`, which is this
+/// machine whatever the resolver says.
 fn literal(host: &str) -> Option<IpAddr> {
     if host == "localhost" {
         return Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_compared_and_not_texts() {
+    fn urls_are_compared_by_address() {
         let mut names = Names::default();
         names.known.insert("a".into(), vec![[10, 0, 0, 9].into(), [10, 0, 0, 1].into()]);
         for (a, b, expected) in [

@@ -1,4 +1,4 @@
-//! What a start is given: the server's flags as plain values.
+//! The options for starting a member: the server's flags as plain values.
 
 use super::inspect::Location;
 use super::names::Names;
@@ -12,12 +12,13 @@ use std::path::PathBuf;
 #[derive(Clone)]
 pub struct Options {
     pub cluster: ClusterOptions,
-    /// The directories and all tuning. `start` replaces `founding`, and the name, the IDs and the
-    /// random numbers in `core`.
+    /// The directories and all tuning parameters. `start` overwrites `founding`, and the name, IDs
+    /// and random values in `core`.
     pub boot: BootConfig,
-    /// See `Location::fallback_data_dir`.
+    /// etcd's default data directory, if `--data-dir` is not set (`Location::fallback_data_dir`).
     pub fallback_data_dir: Option<PathBuf>,
-    /// Make this member the only one of its cluster, unless another member answers.
+    /// Whether to make this member the only member of its cluster, unless another member is
+    /// reachable.
     pub force_new_cluster: bool,
     pub start: StartConfig,
 }
@@ -43,26 +44,27 @@ pub enum ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
     pub name: String,
-    /// Sorted; never empty.
+    /// The member's peer URLs, sorted and never empty.
     pub peer_urls: Vec<Url>,
 }
 
-/// Who the member and its cluster are. Once there is a data directory, that decides instead.
+/// The identity of the member and its cluster according to the flags. An existing data directory
+/// takes precedence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterOptions {
     pub name: String,
-    /// Sorted.
+    /// This member's peer URLs, sorted.
     pub advertise_peer_urls: Vec<Url>,
     pub initial_cluster: Vec<InitialMember>,
     pub token: String,
     pub state: ClusterState,
-    /// The initial members come from discovery, so `initial_cluster` is complete only at the first
-    /// start.
+    /// Whether the initial members come from discovery. If so, `initial_cluster` is complete only
+    /// at the first start.
     pub uses_discovery: bool,
 }
 
 impl ClusterOptions {
-    /// This member's entry of `initial_cluster`.
+    /// Returns this member's entry in `initial_cluster`.
     pub fn own_entry(&self) -> Result<&InitialMember, String> {
         self.initial_cluster.iter().find(|member| member.name == self.name).ok_or_else(|| {
             format!(
@@ -75,7 +77,8 @@ impl ClusterOptions {
         })
     }
 
-    /// What must hold before a member without data may bootstrap a cluster.
+    /// Checks that this member is in `initial_cluster` with its advertised peer URLs, as
+    /// bootstrapping requires.
     pub fn check_bootstrap(&self, names: &Names) -> Result<(), String> {
         let own = self.own_entry()?;
         if !names.same(&own.peer_urls, &self.advertise_peer_urls) {
@@ -90,13 +93,14 @@ impl ClusterOptions {
         Ok(())
     }
 
-    /// The peer URLs of the other entries of `initial_cluster`.
+    /// Returns the peer URLs of the other members in `initial_cluster`.
     pub(super) fn other_peer_urls(&self) -> Vec<&Url> {
         let others = self.initial_cluster.iter().filter(|member| member.name != self.name);
         others.flat_map(|member| &member.peer_urls).collect()
     }
 
-    /// `initial_cluster` with the member IDs that follow from it and the token.
+    /// Returns the members of `initial_cluster`, with IDs derived from their peer URLs and the
+    /// token.
     pub(super) fn members(&self) -> Vec<Member> {
         let member = |entry: &InitialMember| {
             let peer_urls: Vec<String> = entry.peer_urls.iter().map(Url::to_string).collect();
@@ -111,7 +115,7 @@ impl ClusterOptions {
     }
 }
 
-/// The URLs separated by commas, as in a flag.
+/// Joins URLs with commas, as in a flag's value.
 pub fn joined(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
 }

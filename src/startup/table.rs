@@ -1,8 +1,8 @@
-//! The decision table: a pure function from what is on disk to what a start does. docs/startup.md
-//! lists the same rows.
+//! The decision table: a pure function from the files on disk to the action that a start takes.
+//! docs/startup.md lists the same rows.
 //!
-//! Whether the contents of a store and its own WAL fit together is checked later, by `node::boot`,
-//! also before anything is written.
+//! `node::boot` checks later, also before anything is written, that the contents of the store and
+//! its WAL are consistent.
 
 use super::inspect::{Defaults, EtcdMember, Found, Occupant, QuorateWal, StoreFile, WalDir};
 use crate::btree;
@@ -12,7 +12,7 @@ use std::path::Path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
-    /// Recover the member that is there.
+    /// Recover the existing member.
     Serve,
     /// There is no member: bootstrap a cluster, or join one.
     Bootstrap,
@@ -22,7 +22,7 @@ pub enum Action {
     ResumeTakeover,
 }
 
-/// Why a start leaves the files alone.
+/// The reason why a start is refused, and the remedy. A refused start leaves the files unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}: {remedy}")]
 #[non_exhaustive]
@@ -39,7 +39,7 @@ pub enum RefusalKind {
     InUse,
     /// `--data-dir` is not set, and both default directories hold a member.
     TwoDataDirs,
-    /// `--data-dir` names the `member` directory and not its parent.
+    /// `--data-dir` names the `member` directory instead of its parent.
     WrongLevel,
     NewerFormat,
     Damaged,
@@ -48,7 +48,7 @@ pub enum RefusalKind {
     StoreMissing,
     /// There is a store and no WAL.
     WalMissing,
-    /// The store's WAL, or a newer copy of it, is elsewhere than the flags say.
+    /// The store's WAL, or a newer copy of it, is not in the directory that the flags name.
     WalElsewhere,
     /// The WAL belongs to another store.
     WalForeign,
@@ -66,7 +66,7 @@ fn refuse<T>(kind: RefusalKind, cause: String, remedy: impl Into<String>) -> Res
     Err(Refusal { kind, cause, remedy: remedy.into() })
 }
 
-/// Which directory a start without `--data-dir` uses.
+/// Chooses the data directory for a start without `--data-dir`.
 pub(super) fn choose_default<'a>(found: &Defaults<'a>) -> Result<&'a Path, Refusal> {
     match (found.is_default_occupied, found.in_fallback) {
         (_, Occupant::Nobody) | (true, Occupant::UsedByEtcd) => Ok(found.default),
@@ -137,7 +137,8 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
     }
 }
 
-/// There is a Quorate store. etcd's WAL segments that a takeover has left do not matter.
+/// Decides for a directory with a Quorate store. etcd's WAL segments left over from a takeover are
+/// ignored.
 fn with_store(found: &Found) -> Result<Action, Refusal> {
     let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
     let own = |wanted: fn(bool) -> bool| {
@@ -180,7 +181,8 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
     }
 }
 
-/// A bootstrap is allowed only if nothing of any member is there.
+/// Decides for a directory without a store. Bootstrapping is allowed only if there is no member's
+/// WAL either.
 fn without_store(found: &Found) -> Result<Action, Refusal> {
     let is_vacant = |wal: &&WalDir| {
         !wal.has_etcd && matches!(wal.quorate, QuorateWal::Absent | QuorateWal::Leftover)
@@ -203,7 +205,7 @@ fn without_store(found: &Found) -> Result<Action, Refusal> {
     )
 }
 
-/// `member/snap/db` is etcd's.
+/// Checks whether a directory in which `member/snap/db` is etcd's database can be taken over.
 fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
     let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
     check_no_quorate_wal(found)?;
@@ -227,7 +229,8 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
     }
 }
 
-/// etcd's WAL is not replayed, so its database must hold everything, and the same on every member.
+/// Checks that etcd's database is complete and cannot differ between members, because a takeover
+/// does not replay etcd's WAL.
 fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
     let dir = found.data_dir.display();
     let (cause, remedy) = match etcd {
@@ -253,7 +256,7 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
     refuse(RefusalKind::Etcd, cause, remedy)
 }
 
-/// A takeover creates a WAL, so there must not be one in its place.
+/// Checks that the WAL directory has no Quorate WAL, because a takeover creates one there.
 fn check_no_quorate_wal(found: &Found) -> Result<(), Refusal> {
     match &found.wal.quorate {
         QuorateWal::Absent => Ok(()),
@@ -297,7 +300,7 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
 }
 
 fn damaged_wal<T>(error: &str) -> Result<T, Refusal> {
-    // The WAL's errors end with the advice to replace the member.
+    // The WAL's error message already ends with the advice to replace the member.
     let remedy = "if no other member is left, restore the cluster from a backup";
     refuse(RefusalKind::Damaged, error.to_string(), remedy)
 }

@@ -1,8 +1,9 @@
-//! Converts an etcd data directory at the first start on it.
+//! Converts an etcd data directory when Quorate first starts on it.
 //!
-//! The decision table admits a directory that etcd's tools have just restored, and that of a lone
-//! member that was stopped gracefully. Members that have run together have applied different amounts
-//! of their logs, which are not replayed here; they must be restored from one snapshot.
+//! The decision table admits a directory that etcd's tools have just restored, or that of a
+//! single-member cluster that was stopped gracefully. Members of a larger cluster have applied
+//! different prefixes of their Raft logs, which are not replayed here, so they must all be restored
+//! from one snapshot.
 //!
 //! ```text
 //! 1  member/ is renamed to member-etcd.converting/
@@ -10,8 +11,8 @@
 //! 3  member-etcd.converting/ is renamed to member-etcd/ (or member-etcd.2/, ...), and left there
 //! ```
 //!
-//! If step 2 fails, step 1 is undone. etcd's segments in a `--wal-dir` stay where they are: their
-//! names differ from ours.
+//! If step 2 fails, step 1 is undone. etcd's segments in a `--wal-dir` stay where they are, because
+//! their names differ from Quorate's.
 
 use super::{Options, StartError, identity};
 use crate::backup::EtcdDirectory;
@@ -22,9 +23,9 @@ use crate::types::{Incarnation, StorageError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Where etcd's `member` directory is during a takeover.
+/// The name of etcd's `member` directory during a takeover.
 pub const CONVERTING: &str = "member-etcd.converting";
-/// Where it is kept afterwards.
+/// The name under which etcd's `member` directory is kept after a takeover.
 const KEPT: &str = "member-etcd";
 
 pub(super) fn open(
@@ -33,7 +34,7 @@ pub(super) fn open(
     wal_dir: Option<&Path>,
 ) -> Result<EtcdDirectory, RestoreError> {
     match wal_dir {
-        // A --wal-dir that names the default place moves with the directory.
+        // If `--wal-dir` names the default location, the WAL has moved with the `member` directory.
         Some(wal_dir) if !EtcdDirectory::wal_files(&**disk, wal_dir)?.is_empty() => {
             EtcdDirectory::open_with_wal(disk, member_dir, wal_dir)
         }
@@ -41,12 +42,14 @@ pub(super) fn open(
     }
 }
 
-/// `is_resumed`: step 1 was done by an earlier start.
+/// Runs the takeover. `is_resumed` is true if an earlier start has already renamed `member/` (step
+/// 1).
 pub(super) async fn run(io: &Io, options: &Options, is_resumed: bool) -> Result<(), StartError> {
     let (disk, data_dir) = (&io.disk, &options.boot.data_dir);
     let failed = |error: RestoreError| StartError::Takeover { error, data_dir: data_dir.clone() };
     let source = data_dir.join(if is_resumed { CONVERTING } else { "member" });
-    // etcd's own lock: neither etcd nor a second takeover can start on these files meanwhile.
+    // Take etcd's own lock, so that neither etcd nor a second takeover can use these files
+    // meanwhile.
     let _lock = disk.lock(&source.join("snap/db")).map_err(|error| failed(error.into()))?;
     let etcd = open(disk, &source, options.boot.wal_dir.as_deref()).map_err(failed)?;
     let root = RootState::founded(etcd.members.clone());
@@ -73,7 +76,8 @@ fn convert(
         _ => None,
     };
     if !is_resumed {
-        // The operator has put new files of etcd's here after an interrupted takeover.
+        // The operator has put new etcd files here after an interrupted takeover. Keep the old
+        // files too.
         if disk.exists(&converting)? {
             keep(&**disk, data_dir)?;
         }
@@ -81,7 +85,7 @@ fn convert(
         disk.sync_dir(data_dir)?;
     }
     let restored = restore(disk, &mut etcd.state, &config).inspect_err(|_| {
-        // If this fails too, the next start resumes the takeover.
+        // If the undo fails too, the next start resumes the takeover.
         let _ = undo(&**disk, data_dir);
         let _ = made_wal_dir.map(|dir| disk.remove_dir(dir));
     })?;
@@ -105,7 +109,7 @@ fn convert(
     Ok(())
 }
 
-/// Puts etcd's files back after a restore that has failed and removed its own.
+/// Moves etcd's files back to `member/` after a failed restore, which has removed its own files.
 fn undo(disk: &dyn Disk, data_dir: &Path) -> Result<(), StorageError> {
     let member_dir = data_dir.join("member");
     for dir in ["snap", "wal"].map(|name| member_dir.join(name)) {
@@ -117,12 +121,13 @@ fn undo(disk: &dyn Disk, data_dir: &Path) -> Result<(), StorageError> {
         disk.unlink(&member_dir.join("lock"))?;
         disk.sync_dir(&member_dir)?;
     }
-    // This replaces a directory only if it is empty.
+    // The rename replaces an existing directory only if that directory is empty.
     disk.rename(&data_dir.join(CONVERTING), &member_dir)?;
     disk.sync_dir(data_dir)
 }
 
-/// Step 3. Files that earlier takeovers have kept stay as they are.
+/// Renames etcd's directory to its final name (step 3), and returns that path. Directories from
+/// earlier takeovers are not overwritten.
 fn keep(disk: &dyn Disk, data_dir: &Path) -> Result<PathBuf, StorageError> {
     let mut kept = data_dir.join(KEPT);
     let mut number = 1;
@@ -135,7 +140,8 @@ fn keep(disk: &dyn Disk, data_dir: &Path) -> Result<PathBuf, StorageError> {
     Ok(kept)
 }
 
-/// Does step 3 for a takeover that was interrupted after step 2. The member does not depend on it.
+/// Completes a takeover that was interrupted before the final rename (step 3). A failure is only
+/// logged, because the member does not need etcd's files.
 pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
     if !disk.exists(&data_dir.join(CONVERTING)).unwrap_or(false) {
         return;
@@ -156,7 +162,8 @@ pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
     }
 }
 
-/// For a start without data: the operator may believe that the kept files are used.
+/// Warns at a start without data if etcd's files from an earlier takeover exist, because the
+/// operator may expect them to be used.
 pub(super) fn warn_of_kept_files(disk: &dyn Disk, data_dir: &Path) {
     let kept = data_dir.join(KEPT);
     if disk.exists(&kept).unwrap_or(false) {

@@ -1,5 +1,5 @@
-//! Starts on disks in memory. The data of every fixture is one lease and no key, so a start that
-//! takes "revision 1" or "has never run" for "empty" loses it.
+//! Tests of startup on in-memory disks. Each fixture's data is one lease and no keys, so a start
+//! that mistakes "revision 1" or "has never run" for "empty" loses the lease.
 
 mod table;
 mod takeover;
@@ -54,13 +54,14 @@ impl MemberFiles {
 }
 
 struct Fixtures {
-    /// Has acknowledged the lease, and crashed before its first checkpoint: the store is empty.
+    /// A member that acknowledged the lease and crashed before its first checkpoint, so its store
+    /// is empty.
     crashed: MemberFiles,
-    /// Restored from a snapshot with the lease, and never started.
+    /// A member that was restored from a snapshot with the lease, and never started.
     restored: MemberFiles,
-    /// The same by etcd's tool.
+    /// A member that etcd's tool restored from the snapshot with the lease.
     etcd: MemberFiles,
-    /// A bootstrap up to its last step.
+    /// A member whose bootstrap stopped before its last step.
     bootstrapping: MemberFiles,
     /// The WAL of another member.
     foreign_wal: Files,
@@ -102,7 +103,8 @@ impl Fixtures {
     }
 }
 
-/// The WAL that `etcdutl snapshot restore` writes for one member: its IDs, and the entry that adds it.
+/// Returns the WAL that `etcdutl snapshot restore` writes for one member: its IDs, and the entry
+/// that adds the member.
 fn etcd_wal() -> Files {
     let message = |numbers: &[(u32, u64)], data: (u32, Vec<u8>)| {
         let mut out = Vec::new();
@@ -136,7 +138,7 @@ fn write_all(disk: &MemDisk, dir: &str, files: &Files) {
     files.iter().for_each(|(name, contents)| write(disk, &format!("{dir}/{name}"), contents));
 }
 
-/// Every file with its contents, and every directory.
+/// Returns every file with its contents, and every directory.
 fn image(disk: &MemDisk) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     let (mut image, mut paths) = (BTreeMap::new(), vec![PathBuf::from("/")]);
     while let Some(path) = paths.pop() {
@@ -188,11 +190,11 @@ enum Outcome {
     Data,
     Empty,
     Refused(RefusalKind),
-    /// The table let it through, and a later check did not.
+    /// The decision table allowed the start, but a later check failed.
     Failed,
 }
 
-/// Starts a member and stops it again. Asserts that a start that fails changes nothing.
+/// Starts a member and stops it again. Asserts that a failed start changes no file.
 async fn outcome(disk: &MemDisk, options: Options) -> Outcome {
     let (before, io) = (image(disk), io(disk));
     let running = match start(&io, options.clone()).await {

@@ -1,4 +1,4 @@
-//! Every combination of store, WAL directories, flag and lock.
+//! Tests every combination of store, WAL directories, `--wal-dir` and lock.
 
 use super::*;
 use RefusalKind::*;
@@ -17,12 +17,12 @@ enum Db {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Log {
+enum WalState {
     /// No WAL; the directory may hold other files.
     None,
-    /// The one that was created with the store.
+    /// The WAL that was created with the store.
     Own,
-    /// The same with all its batches zeroed.
+    /// The store's own WAL with all its batches zeroed.
     Emptied,
     Foreign,
     Etcd,
@@ -40,11 +40,11 @@ const DBS: [Db; 9] = [
     Db::Newer,
     Db::Garbage,
 ];
-const LOGS: [Log; 6] = [Log::None, Log::Own, Log::Emptied, Log::Foreign, Log::Etcd, Log::Garbage];
+const WAL_STATES: [WalState; 6] = [WalState::None, WalState::Own, WalState::Emptied, WalState::Foreign, WalState::Etcd, WalState::Garbage];
 
-/// `named` is the WAL where the flags point. `unnamed` is the one in the default place despite
-/// `--wal-dir`, and is `None` without that flag.
-fn lay_out(fixtures: &Fixtures, db: Db, named: Log, unnamed: Option<Log>) -> MemDisk {
+/// Creates a disk with the given files. `named` is the WAL that the flags point to. `unnamed` is
+/// the WAL in the default directory when `--wal-dir` is set, and `None` without that flag.
+fn lay_out(fixtures: &Fixtures, db: Db, named: WalState, unnamed: Option<WalState>) -> MemDisk {
     let disk = MemDisk::new(1);
     let own = match db {
         Db::Bootstrapping => &fixtures.bootstrapping,
@@ -61,16 +61,16 @@ fn lay_out(fixtures: &Fixtures, db: Db, named: Log, unnamed: Option<Log>) -> Mem
         Db::Newer => write(&disk, DB, &[&own.db[..8], &[127], &own.db[9..]].concat()),
         Db::Garbage => write(&disk, DB, b"garbage"),
     }
-    let put = |dir: &str, log: Log| {
-        let mut files = match log {
-            Log::None => Vec::new(),
-            Log::Own | Log::Emptied | Log::Garbage => own.wal.clone(),
-            Log::Foreign => fixtures.foreign_wal.clone(),
-            Log::Etcd => fixtures.etcd.wal.clone(),
+    let put = |dir: &str, wal_state: WalState| {
+        let mut files = match wal_state {
+            WalState::None => Vec::new(),
+            WalState::Own | WalState::Emptied | WalState::Garbage => own.wal.clone(),
+            WalState::Foreign => fixtures.foreign_wal.clone(),
+            WalState::Etcd => fixtures.etcd.wal.clone(),
         };
-        match log {
-            Log::Emptied => files[0].1[88..].fill(0),
-            Log::Garbage => files[0].1.fill(7),
+        match wal_state {
+            WalState::Emptied => files[0].1[88..].fill(0),
+            WalState::Garbage => files[0].1.fill(7),
             _ => {}
         }
         write_all(&disk, dir, &files);
@@ -86,38 +86,38 @@ fn lay_out(fixtures: &Fixtures, db: Db, named: Log, unnamed: Option<Log>) -> Mem
     disk
 }
 
-fn expected(db: Db, named: Log, unnamed: Option<Log>) -> Outcome {
-    let unnamed = unnamed.unwrap_or(Log::None);
-    let is_leftover = |log| matches!(log, Log::None | Log::Own | Log::Emptied);
+fn expected(db: Db, named: WalState, unnamed: Option<WalState>) -> Outcome {
+    let unnamed = unnamed.unwrap_or(WalState::None);
+    let is_leftover = |wal_state| matches!(wal_state, WalState::None | WalState::Own | WalState::Emptied);
     Outcome::Refused(match (db, named, unnamed) {
-        (Db::Absent, Log::None, Log::None) => return Outcome::Empty,
+        (Db::Absent, WalState::None, WalState::None) => return Outcome::Empty,
         (Db::Bootstrapping, ..) if is_leftover(named) && is_leftover(unnamed) => {
             return Outcome::Empty;
         }
         (Db::Absent | Db::Bootstrapping | Db::EtcdSnapshotOnly, ..) => StoreMissing,
         (Db::Restoring, ..) => RestoreUnfinished,
         (Db::Newer, ..) => NewerFormat,
-        (Db::Garbage, ..) | (_, Log::Garbage, _) => Damaged,
+        (Db::Garbage, ..) | (_, WalState::Garbage, _) => Damaged,
 
-        (Db::Etcd, Log::Own | Log::Emptied | Log::Foreign, _) => WalForeign,
-        (Db::Etcd, _, Log::Etcd) => WalElsewhere,
-        (Db::Etcd, Log::Etcd, _) => return Outcome::Data,
-        (Db::Etcd, Log::None, _) => WalMissing,
+        (Db::Etcd, WalState::Own | WalState::Emptied | WalState::Foreign, _) => WalForeign,
+        (Db::Etcd, _, WalState::Etcd) => WalElsewhere,
+        (Db::Etcd, WalState::Etcd, _) => return Outcome::Data,
+        (Db::Etcd, WalState::None, _) => WalMissing,
 
-        (_, Log::Own, _) => return Outcome::Data,
-        (_, Log::Emptied, Log::Own) => WalElsewhere,
-        (_, Log::Emptied, _) => return Outcome::Failed,
-        (_, _, Log::Own | Log::Emptied) => WalElsewhere,
-        (_, Log::Foreign, _) => WalForeign,
-        (_, Log::None | Log::Etcd, _) => WalMissing,
+        (_, WalState::Own, _) => return Outcome::Data,
+        (_, WalState::Emptied, WalState::Own) => WalElsewhere,
+        (_, WalState::Emptied, _) => return Outcome::Failed,
+        (_, _, WalState::Own | WalState::Emptied) => WalElsewhere,
+        (_, WalState::Foreign, _) => WalForeign,
+        (_, WalState::None | WalState::Etcd, _) => WalMissing,
     })
 }
 
 #[tokio::test]
 async fn every_combination_is_served_or_refused_unchanged() {
     let fixtures = Fixtures::new();
-    let unnamed = || LOGS.map(Some).into_iter().chain([None]);
-    for (db, named) in DBS.into_iter().flat_map(|db| LOGS.map(|named| (db, named))) {
+    let unnamed = || WAL_STATES.map(Some).into_iter().chain([None]);
+    for (db, named) in DBS.into_iter().flat_map(|db| WAL_STATES.map(|named| (db, named))) {
         for unnamed in unnamed() {
             let case = format!("{db:?} with {named:?}, and {unnamed:?} in the default place");
             let options = options(unnamed.map(|_| FLAG_WAL));
@@ -132,7 +132,8 @@ async fn every_combination_is_served_or_refused_unchanged() {
             let first = outcome(&disk, options.clone()).await;
             assert_eq!(first, expected(db, named, unnamed), "{case}");
             assert_eq!(outcome(&disk, options).await, first, "the second start of {case}");
-            // Whatever is not the member's own is still there, if under another name.
+            // All files that are not the member's own must still exist, possibly under another
+            // name.
             let after = image(&disk);
             let others = [&fixtures.foreign_wal[0].1, &fixtures.etcd.wal[0].1, &fixtures.etcd.db];
             for contents in others.into_iter().cloned().chain([b"not ours".to_vec()]).map(Some) {
@@ -155,8 +156,8 @@ async fn a_wal_that_was_used_is_no_leftover_of_a_bootstrap() {
 #[tokio::test]
 async fn a_forgotten_wal_dir_is_named_even_if_an_old_copy_is_in_the_default_place() {
     let fixtures = Fixtures::new();
-    for unnamed in [Log::None, Log::Own] {
-        let disk = lay_out(&fixtures, Db::Restored, Log::Own, Some(unnamed));
+    for unnamed in [WalState::None, WalState::Own] {
+        let disk = lay_out(&fixtures, Db::Restored, WalState::Own, Some(unnamed));
         assert_eq!(outcome(&disk, options(Some(FLAG_WAL))).await, Outcome::Data);
         assert_eq!(outcome(&disk, options(None)).await, Outcome::Refused(WalElsewhere));
         let error = crate::startup::plan(&dyn_disk(&disk), &options(None).location()).unwrap_err();
@@ -169,7 +170,7 @@ async fn a_wal_that_ends_before_the_store_is_refused_with_its_torn_tail_intact()
     let (fixtures, disk) = (Fixtures::new(), MemDisk::new(1));
     fixtures.crashed.put(&disk, "/data");
     assert_eq!(outcome(&disk, options(None)).await, Outcome::Data);
-    // The checkpoint of that graceful stop, with the WAL from before it, cut in its second batch.
+    // Combine the checkpoint of that graceful stop with the older WAL, torn in its second batch.
     let (mut wal, mixed) = (fixtures.crashed.wal, MemDisk::new(2));
     wal[0].1[250..].fill(0);
     MemberFiles { db: disk.contents(DB).unwrap(), wal }.put(&mixed, "/data");
@@ -178,7 +179,7 @@ async fn a_wal_that_ends_before_the_store_is_refused_with_its_torn_tail_intact()
 
 #[tokio::test]
 async fn the_member_directory_is_no_data_directory() {
-    let disk = lay_out(&Fixtures::new(), Db::Restored, Log::Own, None);
+    let disk = lay_out(&Fixtures::new(), Db::Restored, WalState::Own, None);
     let mut options = options(None);
     options.boot.data_dir = "/data/member".into();
     assert_eq!(outcome(&disk, options).await, Outcome::Refused(WrongLevel));

@@ -1,4 +1,4 @@
-//! Takeovers that are repeated, interrupted, or fail.
+//! Tests of takeovers that are repeated, are interrupted, or fail.
 
 use super::*;
 use crate::io::mem_disk::{Fault, FaultKind, FaultOp};
