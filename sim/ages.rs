@@ -1,4 +1,4 @@
-//! How old each revision is, and what of it the members may compact by themselves.
+//! Checks automatic compaction against the age of each revision, and draws the retention settings.
 
 use crate::plan::{MS, Plan};
 use crate::rules::control::control;
@@ -11,7 +11,8 @@ use quorate::types::prng::Prng;
 use quorate::types::{GroupId, Phase};
 use std::collections::BTreeMap;
 
-/// How much history is kept, in a third of the seeds: short enough for several compactions.
+/// Returns the members' history retention in milliseconds, which a third of the seeds set. It is
+/// short enough for a run to have several compactions.
 pub fn retention_ms(plan: &Plan) -> Option<u64> {
     let mut draw = plan.stream("auto-compaction");
     (draw.below(3) == 0).then(|| some_ms(plan, &mut draw))
@@ -21,7 +22,8 @@ fn some_ms(plan: &Plan, draw: &mut Prng) -> u64 {
     draw.between(10, 60) * plan.tick_us / MS
 }
 
-/// For one keyspace: a time of its own, all of its history, or what the others keep.
+/// Draws the history limits of one keyspace: its own retention, unlimited history, or the members'
+/// default.
 pub fn some_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
     let (ms, revisions) = match draw.below(4) {
         0 => (0, u64::MAX),
@@ -31,7 +33,7 @@ pub fn some_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
     vec![(Limit::HistoryMs, ms), (Limit::HistoryRevisions, revisions)]
 }
 
-/// For how long the group's history is kept by `root`; `None` is for ever.
+/// Returns the retention of `group` in milliseconds, according to `root`. `None` means forever.
 pub fn kept_ms(plan: &Plan, root: &RootState, group: GroupId) -> Option<u64> {
     let Some(listed) = root.catalogue.groups.get(&group) else { return retention_ms(plan) };
     let (limits, is_served) = (&listed.keyspace.limits, listed.keyspace.phase == Phase::Serving);
@@ -43,7 +45,7 @@ pub fn retention(plan: &Plan) -> Option<Retention> {
     retention_ms(plan).map(|ms| Retention::Time { ms })
 }
 
-/// Since when each group has had its revisions, by true time.
+/// The simulated time at which each revision of each group was committed.
 #[derive(Clone, Debug, Default)]
 pub struct Ages {
     newest: BTreeMap<GroupId, Vec<(u64, i64)>>,
@@ -57,14 +59,15 @@ impl Ages {
         }
     }
 
-    /// The newest revision at that time.
+    /// Returns the revision that was current at time `us`.
     fn at(&self, group: GroupId, us: u64) -> i64 {
         let newest = self.newest.get(&group).map_or(&[][..], Vec::as_slice);
         let before = newest.partition_point(|(at, _)| *at <= us);
         before.checked_sub(1).map_or(1, |last| newest[last].1)
     }
 
-    /// A member begins to compact at this revision.
+    /// Checks that an automatic compaction at `revision` keeps every revision that was current
+    /// during the last `keep_us`.
     pub fn compacts(&self, now_us: u64, keep_us: u64, group: GroupId, revision: i64) -> Checked {
         let current = self.at(group, now_us.saturating_sub(keep_us));
         ensure!(
@@ -75,7 +78,8 @@ impl Ages {
         Ok(())
     }
 
-    /// Everybody has been well for long enough since `then_us`.
+    /// Checks that the group is compacted up to the revision that was current at `then_us`. The
+    /// cluster must have been healthy since then, for longer than the retention.
     pub fn is_short(&self, then_us: u64, group: GroupId, compacted: i64) -> Checked {
         let then = self.at(group, then_us);
         ensure!(
@@ -87,7 +91,7 @@ impl Ages {
     }
 }
 
-/// Negative controls.
+/// Runs the self-tests of the compaction checkers.
 pub fn self_check() {
     let group = GroupId(1);
     let mut ages = Ages::default();

@@ -1,9 +1,9 @@
-//! Who asks: what a seed draws about users that count, and what a request says of its sender.
+//! A seed's auth settings, and the credentials that requests carry.
 //!
-//! About one seed in six lets users count. There an operator sets up root, two users and their
-//! roles in each group and enables them; later root's clients change users and roles, and the
-//! operator may disable them for a while. Every other client is somebody: root, or a user with
-//! few rights.
+//! About one seed in six enables auth. An operator then creates root, two users and their roles in
+//! each group, and enables auth. Later, clients that act as root change users and roles, and the
+//! operator may disable auth for a while. Every other client acts either as root or as a user with
+//! few permissions.
 
 use crate::seed::Seed;
 use crate::text::fields_of;
@@ -11,27 +11,28 @@ use quorate::types::KeyRange;
 use quorate::types::auth::{Caller, Permission, PermissionKind};
 use quorate::types::prng::Prng;
 
-/// In one seed of so many users come to count.
+/// One seed in this many enables auth.
 const AUTH_ONE_IN: u64 = 6;
 
-/// Users with few rights. The last one is only ever made by a change later on.
+/// Users with few permissions. The last user is not part of the initial setup, and only a later
+/// change creates it.
 pub const USERS: [&str; 3] = ["alice", "bob", "carol"];
 pub const ROLES: [&str; 2] = ["reader", "writer"];
 
 #[derive(Clone, Debug)]
 pub struct AuthPlan {
-    /// Whether users count in this seed.
+    /// Whether this seed enables auth.
     pub on: bool,
-    /// They cease to for a while now and then.
+    /// Whether auth is occasionally disabled for a while.
     pub toggles: bool,
-    /// Some requests are in the name of nobody there is, of an older revision, or come with a token
-    /// of the past.
+    /// Whether some requests name an unknown user, carry an old auth revision, or use a stale
+    /// token.
     pub strangers: bool,
-    /// How many of some sixty calls change users and roles.
+    /// Weight of the calls that change users and roles, out of a total of about 60.
     pub changes: u64,
     pub token_ttl_ms: u64,
-    /// Clients look for where rights end: ranges that begin and end right after keys, leases of
-    /// others.
+    /// Whether clients test the boundaries of their permissions, with ranges that begin or end
+    /// right after a key and with other users' leases.
     pub edges: bool,
 }
 
@@ -53,16 +54,16 @@ impl AuthPlan {
 
 fields_of!(AuthPlan: on toggles strangers changes token_ttl_ms edges);
 
-/// What a request says of its sender.
+/// How a request identifies its sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Credential {
     #[default]
     Nobody,
-    /// One that members remember.
+    /// A simple token, which members keep in memory.
     Token(String),
-    /// Signed for a user under the users of a day.
+    /// A signed token, which holds a user name and the auth revision at the time of signing.
     Signed(Caller),
-    /// The name in a certificate.
+    /// The user name in a client certificate.
     Certificate(String),
 }
 
@@ -72,7 +73,7 @@ impl Credential {
     }
 }
 
-/// Something that a role may be given: single keys, all hot ones, everything after a key, all.
+/// Draws a read, write or read-write permission for `range`.
 pub fn permission(rng: &mut Prng, range: KeyRange) -> Permission {
     let kind = match rng.below(4) {
         0 => PermissionKind::Read,

@@ -1,8 +1,8 @@
-//! Which changes of configuration each member's log holds, decided or not.
+//! Tracks the configuration changes in each member's Raft log, committed or not.
 //!
-//! A leader proposes a change only when every one before it in its log has been applied there:
-//! its own, and what earlier leaders have left behind uncommitted. Two at once could each be
-//! committed by a quorum that the other's knows nothing of.
+//! A leader may propose a change only after it has applied every earlier change in its log,
+//! including those that previous leaders left uncommitted. Two concurrent changes could otherwise
+//! be committed by quorums that do not overlap.
 
 use crate::safety::{Checked, LogShape, ensure};
 use quorate::types::{Entry, EntryKind, GroupId, LogIndex, NodeId, Term};
@@ -10,14 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Every change that ever was in a log.
+    /// Every change that has ever been in any member's log.
     known: BTreeMap<GroupId, BTreeSet<(LogIndex, Term)>>,
     logs: BTreeMap<(NodeId, GroupId), BTreeMap<LogIndex, Term>>,
 }
 
 impl Changes {
-    /// `leads` says whether the member appends as the leader of an entry's term; `applied` is how
-    /// far it is.
+    /// Records appended entries, and checks that a leader proposes no change while another is
+    /// pending. `leads` tells whether the member is the leader of a term, and `applied` is its
+    /// applied index.
     pub fn on_append(
         &mut self,
         node: NodeId,
@@ -45,7 +46,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Whether a log of one of these members holds a change after `applied`.
+    /// Returns whether any member for which `counts` is true has a change after `applied` in its
+    /// log.
     pub fn is_open(
         &self,
         group: GroupId,
@@ -58,7 +60,7 @@ impl Changes {
         self.logs.iter().any(|((node, of), log)| *of == group && counts(*node) && open(log))
     }
 
-    /// After a restart the log is what was found.
+    /// Resets a restarted member's changes to those in its recovered logs.
     pub fn on_recovered(&mut self, node: NodeId, found: &BTreeMap<GroupId, LogShape>) {
         for (group, shape) in found {
             let known = self.known.get(group).into_iter().flatten();

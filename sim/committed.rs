@@ -1,10 +1,10 @@
-//! The entries that some member has applied: from then on nobody may apply another one there.
+//! The committed log: the entries that some member has applied. No member may apply a different
+//! entry at one of these indexes.
 //!
-//! An entry's own term says little about when it was committed: one of term 7 may be committed by
-//! the leader of term 10, and until then the leader of term 9, who has not got it, may put another
-//! one in its place, on its own disk at least, and however late it hears of term 10. So the term
-//! that committed an entry is kept beside it, as far as it is known: not after the term in which
-//! whoever applied it first was then.
+//! An entry's own term says little about when it was committed. An entry of term 7 may be committed
+//! by the leader of term 10. The leader of term 9, which lacks the entry, may overwrite it, at
+//! least on its own disk, until it hears of term 10. Each entry therefore also records an upper
+//! bound on the term that committed it: the term of the member that first applied it.
 
 use crate::rules::ensure;
 use crate::safety::{Checked, Violation, entry_hash};
@@ -15,7 +15,7 @@ use quorate::types::{Entry, GroupId, LogIndex, NodeId, Term};
 struct Committed {
     term: Term,
     hash: u64,
-    /// It was committed in this term or before.
+    /// The entry was committed in this term or an earlier one.
     by: Term,
 }
 
@@ -25,7 +25,7 @@ pub struct CommittedLog {
 }
 
 impl CommittedLog {
-    /// Every log is born at the boot point, which nobody applies.
+    /// Returns the log of a new group, which ends at `BOOT_INDEX`. No member applies that entry.
     pub fn born() -> CommittedLog {
         let born = Committed { term: BOOT_TERM, hash: 0, by: BOOT_TERM };
         CommittedLog { entries: vec![born; BOOT_INDEX.0 as usize] }
@@ -37,13 +37,14 @@ impl CommittedLog {
     pub fn terms(&self) -> impl Iterator<Item = (LogIndex, Term)> + '_ {
         (1..).map(LogIndex).zip(self.entries.iter().map(|entry| entry.term))
     }
-    /// Up to where it was committed before this term: what a leader of the term must have.
+    /// Returns the last index committed before `term`. A leader of `term` must have all entries up
+    /// to it.
     pub fn last_before(&self, term: Term) -> LogIndex {
         LogIndex(self.entries.partition_point(|entry| entry.by < term) as u64)
     }
 
-    /// Whether a member may append these: in place of what is committed, only what a leader of an
-    /// older term than the one that committed it has sent.
+    /// Checks that a member may append `entries`. A committed entry may be overwritten only by an
+    /// entry from a term before the one that committed it.
     pub fn bears(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
         for entry in entries {
             let Some(there) = self.entries.get(entry.index.0 as usize - 1) else { continue };
@@ -60,7 +61,8 @@ impl CommittedLog {
         Ok(())
     }
 
-    /// A member in `term` applies an entry. True when nobody had applied it before.
+    /// Records that a member in `term` applies `entry`. Returns true if no member had applied it
+    /// before.
     pub fn on_apply(
         &mut self,
         node: NodeId,
@@ -88,7 +90,7 @@ impl CommittedLog {
             entry.index,
             self.entries.len() + 1
         );
-        // Whoever committed this one has committed what is before it.
+        // Committing an entry also commits all entries before it.
         for before in self.entries.iter_mut().rev().take_while(|before| before.by > term) {
             before.by = term;
         }
@@ -97,7 +99,7 @@ impl CommittedLog {
     }
 }
 
-/// Negative controls.
+/// Runs the self-tests of the committed-log checks.
 pub fn self_check() {
     let entry = |index, term| Entry {
         term: Term(term),
@@ -108,7 +110,7 @@ pub fn self_check() {
     let (node, group) = (NodeId(1), GroupId(1));
     let mut log = CommittedLog::born();
     let first = BOOT_INDEX.0 + 1;
-    // An entry of term 2 that term 5 has committed; a member in term 7 says so first.
+    // Term 5 commits an entry of term 2, but the first member to apply it is already in term 7.
     for (index, term, by) in [(first, 2, 7), (first + 1, 5, 5)] {
         log.on_apply(node, group, &entry(index, term), Term(by)).expect("the first to apply it");
     }

@@ -1,15 +1,16 @@
-//! Configurations of the groups, as their committed logs make them.
+//! Derives each group's configuration from its committed log.
 //!
-//! What follows from a change, and who is a quorum of what, is worked out here anew: the
-//! product's own arithmetic is one of the things on trial. Which committed changes count is the
-//! members' verdict, and all of them must give the same one.
+//! The effect of a change and the definition of a quorum are reimplemented here, because the
+//! product's own implementation is under test. The members decide whether a committed change is
+//! accepted or rejected, and all of them must decide alike.
 
 use crate::safety::{Checked, ensure};
 use quorate::multiraft::turn::BOOT_INDEX;
 use quorate::types::{ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whether those for whom `is` holds are a quorum: of both halves while it is joint.
+/// Returns whether the members for which `is` returns true form a quorum. A joint configuration
+/// needs a majority of both halves.
 pub fn is_quorum(conf: &ConfState, is: impl Fn(NodeId) -> bool) -> bool {
     let most = |half: &[NodeId]| half.iter().filter(|id| is(**id)).count() * 2 > half.len();
     !conf.voters.is_empty()
@@ -17,7 +18,7 @@ pub fn is_quorum(conf: &ConfState, is: impl Fn(NodeId) -> bool) -> bool {
         && (conf.voters_outgoing.is_empty() || most(&conf.voters_outgoing))
 }
 
-/// What a committed change makes of a configuration.
+/// Returns the configuration that results from applying `change` to `conf`.
 pub fn changed(conf: &ConfState, change: &ConfChange) -> ConfState {
     let set = |list: &[NodeId]| list.iter().copied().collect::<BTreeSet<_>>();
     let (mut voters, mut learners) = (set(&conf.voters), set(&conf.learners));
@@ -54,22 +55,22 @@ pub fn changed(conf: &ConfState, change: &ConfChange) -> ConfState {
 
 #[derive(Debug, Default)]
 struct Track {
-    /// Each configuration with the index of the entry that made it, ascending.
+    /// Each configuration with the index of the entry that produced it, in ascending order.
     made: Vec<(LogIndex, ConfState)>,
-    /// What was decided about each committed change, and who said so first.
+    /// Whether each committed change was accepted, and the first member that reported this.
     verdicts: BTreeMap<LogIndex, (bool, NodeId)>,
-    /// Changes in some log that nobody has applied yet.
+    /// Changes that are in some member's log and that no member has applied yet.
     pending: BTreeMap<LogIndex, Vec<ConfChange>>,
 }
 
-/// All groups' configurations.
+/// The configuration history of every group.
 #[derive(Debug, Default)]
 pub struct Confs {
     groups: BTreeMap<GroupId, Track>,
 }
 
 impl Confs {
-    /// Every group is born with the first members as its voters.
+    /// Creates the initial groups, each with the initial members as its voters.
     pub fn new(groups: u64, founders: &[NodeId]) -> Confs {
         let mut confs = Confs::default();
         for g in 1..=groups {
@@ -82,13 +83,13 @@ impl Confs {
         self.groups.contains_key(&group)
     }
 
-    /// The group has these voters since the entry at `index`, whatever a log says.
+    /// Resets the group's history: it has `voters` from `index` on, regardless of any log.
     pub fn begin(&mut self, group: GroupId, index: LogIndex, voters: Vec<NodeId>) {
         let made = vec![(index, ConfState::of_voters(voters))];
         self.groups.insert(group, Track { made, ..Track::default() });
     }
 
-    /// The configuration that the newest applied entry left behind.
+    /// Returns the configuration after the latest applied entry.
     pub fn newest(&self, group: GroupId) -> &ConfState {
         &self.groups[&group].made.last().expect("a group is born with one").1
     }
@@ -99,7 +100,8 @@ impl Confs {
         made.iter().rev().find(|(at, _)| *at <= index).map(|(_, conf)| conf)
     }
 
-    /// Whether the member was in the group, and is not before the entry at `index`.
+    /// Returns whether member `id` once belonged to the group, but had left it before the entry at
+    /// `index`.
     pub fn dropped(&self, group: GroupId, index: LogIndex, id: NodeId) -> bool {
         let made = self.groups.get(&group).map_or(&[][..], |track| &track.made);
         let before = made.iter().rev().filter(|(at, _)| *at < index);
@@ -107,28 +109,28 @@ impl Confs {
         had.next() == Some(false) && had.any(|had| had)
     }
 
-    /// Whether no log that counts holds a change that nobody has applied yet.
+    /// Returns whether the group has no pending configuration change.
     pub fn is_settled(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|track| track.pending.is_empty())
     }
 
-    /// The configuration that came before this one.
+    /// Returns the configuration that preceded `conf`.
     pub fn before(&self, group: GroupId, conf: &ConfState) -> Option<&ConfState> {
         let made = &self.groups.get(&group)?.made;
         let at = made.iter().rposition(|(_, there)| there == conf)?;
         Some(&made[at.checked_sub(1)?].1)
     }
 
-    /// Those under which the entry at `index` may have been decided: its leader may not have
-    /// applied the change before it, and never goes on to a second one in that state.
+    /// Returns the configurations under which the entry at `index` may have been committed. There
+    /// are at most two, because its leader may not have applied the latest change yet, but cannot
+    /// propose another until it has.
     pub fn deciding(&self, group: GroupId, index: LogIndex) -> impl Iterator<Item = &ConfState> {
         let made = self.groups.get(&group).map_or(&[][..], |track| &track.made);
         let behind = made.partition_point(|(at, _)| *at < index);
         made[behind.saturating_sub(2)..behind].iter().map(|(_, conf)| conf)
     }
 
-    /// Every configuration some member may act on now, or as soon as what is on its way has been
-    /// committed.
+    /// Returns every configuration that some member may use now, or once a pending change commits.
     pub fn active(&self, group: GroupId) -> Vec<ConfState> {
         let track = &self.groups[&group];
         let newest = self.newest(group);
@@ -138,7 +140,7 @@ impl Confs {
         all
     }
 
-    /// A change is on its way to a log.
+    /// Records a change that a member is appending to its log.
     pub fn on_append(&mut self, group: GroupId, index: LogIndex, change: ConfChange) {
         let track = self.groups.entry(group).or_default();
         let changes = track.pending.entry(index).or_default();
@@ -147,7 +149,8 @@ impl Confs {
         }
     }
 
-    /// The entry at `index` has been applied by somebody: what other logs hold there is void.
+    /// Records that some member has applied `index`, which makes pending changes at earlier indexes
+    /// obsolete.
     pub fn on_commit(&mut self, group: GroupId, index: LogIndex) {
         if let Some(track) = self.groups.get_mut(&group)
             && track.pending.first_key_value().is_some_and(|(first, _)| *first < index)
@@ -156,7 +159,8 @@ impl Confs {
         }
     }
 
-    /// A member's verdict on a committed change.
+    /// Records that a member accepted (`Some`) or rejected (`None`) the committed change at
+    /// `index`, and checks that all members agree.
     pub fn on_verdict(
         &mut self,
         node: NodeId,

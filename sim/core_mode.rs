@@ -1,22 +1,24 @@
-//! The core mode: a quorum heals, and everything else stays broken for ever.
+//! A liveness check in which only a quorum, the *core*, is healed. (This is unrelated to
+//! `node::Core`.)
 //!
-//! After the chaos and before the last healing a seed may have this stretch. A random quorum of
-//! the members is whole again and connected; each of the others keeps one fault that nobody ever
-//! repairs: it is down, or stands still, or reaches nobody, or is heard by nobody, or hears
-//! nobody, or reaches a single member of the core. Healing everything first, as the usual end of a
-//! seed does, would hide a cluster that livelocks because of one bad cable.
+//! Some seeds run this phase after the fault phase and before the final healing. A random quorum of
+//! the members is healed and connected. Each other member keeps one fault for the whole phase: it
+//! is down, paused, isolated, unable to send, unable to receive, or connected to just one core
+//! member. Healing everything first, as the final checks do, would hide a cluster that livelocks
+//! because of one bad link.
 //!
-//! Demanded: within the bound every group answers, and every member of the core applies all that
-//! is committed. Nothing is demanded of the rest, but that the safety rules hold.
+//! Within the time bound, every group must answer and every core member must apply all committed
+//! entries. The other members only have to keep the safety invariants.
 
 use crate::faults::Fault;
 use crate::safety::{Checked, Violation, broken};
 use crate::world::{Event, World};
 use quorate::types::GroupId;
 
-/// Both ways with one member of the core and nobody else. Such a member may stay the leader, with
-/// that friend as its majority; who of the core does not reach it is then refused as a candidate,
-/// since the friend hears a leader. The service goes on, which is all that Raft promises there.
+/// The kind of fault that leaves a member connected, in both directions, to just one core member.
+/// The broken member may remain leader, with that peer completing its majority. A core member that
+/// cannot reach the leader then fails as a candidate, because the peer still hears from a leader.
+/// Service continues, which is all that Raft promises in this case.
 const ONE_FRIEND: u64 = 4;
 
 impl World {
@@ -80,9 +82,9 @@ impl World {
         }
     }
 
-    /// Which quorum stays is only worth choosing when no change of the membership is on its way,
-    /// in a log that nobody has applied yet: it may let go of a member of the core, and the
-    /// product cannot know that another one is lost from now on. False when there is no rest.
+    /// Waits until no membership change is in flight, and returns false on timeout. The core cannot
+    /// be chosen earlier: a change that no member has applied yet may remove a core member, and the
+    /// product cannot know that another member is about to be lost.
     fn changes_come_to_rest(&mut self) -> Result<bool, Violation> {
         if !Fault::ALL.iter().any(|fault| fault.changes_members() && self.plan.on(*fault)) {
             return Ok(true);
@@ -112,8 +114,8 @@ impl World {
     }
 
     fn break_for_ever(&mut self, m: usize, kind: u64, friend: usize) {
-        // Without the pre-vote a member that hears nobody and is heard raises the term for ever:
-        // the paper's known disruption, which the pre-vote is for.
+        // Without pre-vote, a member that can send but not receive raises the term forever. This is
+        // the known disruption that pre-vote exists to prevent.
         let kind = if kind == 2 && !self.plan.pre_vote { 1 } else { kind };
         self.note(|| format!("{m} stays broken: kind {kind}"));
         match kind {
@@ -146,8 +148,8 @@ impl World {
         let bound_us = self.bound_with_backlog_us() + 4 * self.plan.timeout_us;
         self.call_back(bound_us)?;
         if !self.all_answer(bound_us)? {
-            // Few clients, many groups, and members that keep whoever asks them waiting: a group
-            // that was hardly asked is asked once more, by somebody who does nothing else.
+            // With few clients, many groups and members that leave callers waiting, a group may
+            // have received hardly any calls. Retry each such group with a dedicated client.
             let acks = self.service.acks.clone();
             for group in self.groups() {
                 let enough = acks.get(&group).is_some_and(|n| *n >= 3);
@@ -166,9 +168,9 @@ impl World {
             w.clients.iter().all(|c| c.open.is_empty())
                 && core.iter().filter(|m| !w.is_removed(**m)).all(|m| {
                     let node = w.slots[*m].node;
-                    // A further group lets go of a member before group 1 does, which stays in a
-                    // joint configuration until somebody ends that: meanwhile nobody tells the
-                    // member what is decided there.
+                    // A non-root group removes a member before the root group does, and the root
+                    // group may stay in a joint configuration until it is told to leave it.
+                    // Meanwhile the member receives no entries of the non-root group.
                     let told =
                         |g: &GroupId| w.judges.safety.confs.newest(*g).members().contains(&node);
                     w.slots[*m].live.as_ref().is_some_and(|live| {

@@ -1,20 +1,21 @@
-//! Which states the protocol has been in, and which corners of the code.
+//! Coverage of protocol states and of rare code paths.
 //!
-//! A group's *abstract state* is what is left of it when all numbers are gone: each member's role
-//! and whether it runs, its term and its log only as a rank among the others, whether its log
-//! is committed to the end, whether a snapshot comes in or goes out, whether leadership is handed over,
-//! the kind of configuration, and what disturbs the cluster. States are counted per run; a seed that
-//! reaches one which few others have is worth a second look (`run::corpus`).
+//! A group's *abstract state* is its state without absolute numbers. It consists of the faults that
+//! are active and, for each member: its role, whether it is running, the rank of its term and of
+//! its log among the members, whether its log is fully committed, whether it is sending or
+//! receiving a snapshot, whether it is transferring leadership, and the kind of its configuration.
+//! States are collected per run. A seed that reaches a rare state is worth exploring further
+//! (`run::corpus`).
 //!
-//! Probes are names of corners (`World::reached`); the notes of Raft and what members have to tell
-//! count as well. The run names those that no seed has reached.
+//! A *probe* names a rare code path (`Coverage::reached`). The events that Raft and the members log
+//! count as probes too. The final report lists the probes that no seed reached.
 
 use quorate::raft::{PeerState, Role};
 use quorate::types::map::Set;
 use quorate::types::{ConfState, GroupId, LogIndex, Term};
 use std::collections::BTreeMap;
 
-/// Corners that some seed of a long run has to reach. Names of Raft's notes are below.
+/// The simulator's own probes. In a long run, some seed must reach each of them.
 pub const PROBES: &[&str] = &[
     "checkpoint-finished",
     "defragmented",
@@ -31,6 +32,7 @@ pub const PROBES: &[&str] = &[
     "stopped-by-disk",
 ];
 
+/// Names of the Raft events that count as probes.
 const NOTES: &[&str] = &[
     "AppendRefused",
     "AutoLeave",
@@ -61,7 +63,7 @@ const NOTES: &[&str] = &[
     "VoteRefused",
 ];
 
-/// What members tell people.
+/// Names of the members' log events that count as probes.
 const NEWS: &[&str] = &[
     "AlarmDisarmed",
     "AlarmRaised",
@@ -83,7 +85,7 @@ fn names() -> impl Iterator<Item = &'static str> {
     PROBES.iter().chain(NOTES).chain(NEWS).copied()
 }
 
-/// What one member is to one group, numbers and all.
+/// One member's state in one group, before it is abstracted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Facet {
     pub up: bool,
@@ -91,7 +93,8 @@ pub struct Facet {
     pub term: Term,
     pub last: LogIndex,
     pub commit: LogIndex,
-    /// Phases that are on or off: a snapshot comes in, leadership goes away, a peer gets a snapshot.
+    /// Bit flags for receiving a snapshot, transferring leadership, and sending a snapshot to a
+    /// peer.
     pub phases: u16,
     pub conf: u8,
 }
@@ -111,7 +114,7 @@ pub fn peer_phase(state: PeerState) -> u16 {
     }
 }
 
-/// Voters of one set or two, learners or none.
+/// Encodes in two bits whether the configuration is joint and whether it has learners.
 pub fn conf_kind(conf: &ConfState) -> u8 {
     u8::from(conf.is_joint()) | u8::from(!conf.learners.is_empty()) << 1
 }
@@ -133,7 +136,7 @@ impl Coverage {
         self.facets.get(&group).and_then(|facets| facets.get(m)) != Some(&facet)
     }
 
-    /// Member `m` has made a step; `faults` is what disturbs the cluster now.
+    /// Records the state of member `m` after a step. `faults` encodes the faults that are active.
     pub fn step(&mut self, group: GroupId, m: usize, members: usize, facet: Facet, faults: u64) {
         let facets = self.facets.entry(group).or_default();
         facets.resize(members.max(facets.len()), Facet::default());
@@ -157,7 +160,7 @@ impl Coverage {
                 2 | word << 2 | u64::from(f.conf) << 12 | u64::from(f.phases) << 16
             })
             .collect();
-        // Which member it is does not matter.
+        // Sort, so that the state does not depend on the order of the members.
         words.sort_unstable();
         let mut hash = faults;
         for word in words {
@@ -167,7 +170,7 @@ impl Coverage {
     }
 }
 
-/// Names that no seed has reached.
+/// Returns the probes that no seed has reached.
 pub fn unreached(probes: &BTreeMap<&'static str, u64>) -> Vec<&'static str> {
     names().filter(|name| !probes.contains_key(name)).collect()
 }

@@ -1,15 +1,15 @@
-//! What a member does, effect by effect, and crashes between any two of them.
+//! Tracks a member's individual effects, so that it can be crashed between any two of them.
 //!
-//! A *step* is one turn of the core, one piece of a lane's work, or a start, the founding of a data
-//! directory included. Its effects, in order, are
-//! messages that leave, work that is queued, answers, what is told to the core, and every
-//! operation on the disk. Each pair of neighbours (the step's begin and end included) is counted:
-//! how often it was seen and how often a crash fell right between the two. A pair that was seen and
-//! never crashed in is a gap, and the run names it.
+//! A *step* is one iteration of the core's loop, one unit of a worker's work, or a start, including
+//! the creation of the data directory. Its effects, in order, are sent messages, queued jobs,
+//! responses, notifications to the core, and disk operations. For each pair of consecutive effects,
+//! including the beginning and end of the step, the simulator counts how often the pair occurred
+//! and how often a crash fell between the two. The final report lists the pairs that occurred but
+//! never had a crash.
 //!
-//! Crashes get there in four ways: by the act `crash-between` (effects of the member), by
-//! `crash-in-write` (operations of its disk), by `crash-rare` (the next of a pair that the run has
-//! seldom seen), and by a `Point`, which the enumerator names.
+//! Four things cause such crashes: the fault `crash-between` (counts the member's effects),
+//! `crash-in-write` (counts its disk operations), `crash-rare` (waits for a pair that has rarely
+//! occurred in this run), and a `Point` chosen by the crash-point enumerator.
 
 use quorate::io::MemDisk;
 use quorate::node::Effect;
@@ -24,7 +24,8 @@ use std::str::FromStr;
 
 macro_rules! kinds {
     ($($name:ident $text:literal,)*) => {
-        /// Begins of steps and what members do in them, the disk's operations aside: a crash may come before each.
+        /// The beginning of a step, or an effect other than a disk operation. A crash may precede
+        /// each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Moment { $($name,)* }
@@ -33,7 +34,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    // Begins of steps.
+    // Beginnings of steps.
     Turn "turn",
     LogWrite "log-write",
     LogSync "log-sync",
@@ -47,7 +48,7 @@ kinds! {
     Publish "publish",
     Upkeep "watch-upkeep",
     Boot "boot",
-    // What they do.
+    // Effects within a step.
     Send "send",
     QueueLogWrite "queue-log-write",
     QueueApply "queue-apply",
@@ -58,12 +59,13 @@ kinds! {
     Answer "answer",
     Root "follow-root",
     Tell "tell",
-    // The step is over.
+    // The end of a step.
     End "end",
 }
 
 impl Moment {
-    /// What an effect of the member counts as; none that nothing outside its memory sees.
+    /// Classifies an effect. Returns `None` for effects that are invisible outside the member's
+    /// memory.
     pub fn of(effect: &Effect) -> Option<Moment> {
         Some(match effect {
             Effect::Core(_) => Moment::Tell,
@@ -91,7 +93,7 @@ const PLACES: [&str; 4] = ["segment", "spare", "store", "other"];
 const SYNC_DIR: u8 = 0x40;
 const DISK: u8 = 0x80;
 
-/// An effect of any kind, by number.
+/// The numeric code of a `Moment` or of a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind(u8);
 
@@ -99,11 +101,11 @@ impl Kind {
     pub fn is_disk(self) -> bool {
         self.0 >= SYNC_DIR
     }
-    /// What the disk calls it, if it is one of its operations.
+    /// Returns the code that `MemDisk` knows this kind by, if it is a disk operation.
     pub fn operation(self) -> Option<u8> {
         self.is_disk().then_some(self.0)
     }
-    /// The kind of a disk operation.
+    /// Encodes a disk operation together with the kind of file that it affects.
     fn of_operation(op: &str, path: &Path) -> u8 {
         let path = path.to_string_lossy();
         let place = if path.contains("/wal/") && path.ends_with(".tmp") {
@@ -141,7 +143,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Two neighbours.
+/// Two consecutive effects.
 pub type Pair = (Kind, Kind);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -150,13 +152,14 @@ pub struct PairCount {
     pub crashed: u64,
 }
 
-/// One place between two effects of a run: in which event, before which effect of it.
+/// A position between two effects of a run, identified by an event and by the effect that follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub member: usize,
-    /// Number of the event (as the trace counts).
+    /// Number of the event, as counted by the trace.
     pub event: u64,
-    /// Which effect of that event: counted among the disk's or among the others.
+    /// Index of the following effect within the event. Disk operations and other effects are
+    /// numbered separately.
     pub nth: u64,
     pub pair: Pair,
 }
@@ -180,20 +183,20 @@ impl FromStr for Place {
     }
 }
 
-/// Counts pairs, and knows when a member is to crash.
+/// Counts the pairs of consecutive effects in a run, and the crashes between them.
 #[derive(Default)]
 pub struct Effects {
     pub pairs: Map<Pair, PairCount>,
-    /// The member whose step is under way, its newest effect, and how many it has had that were not
-    /// the disk's, and that were.
+    /// The step in progress: its member, its latest effect, and its counts of non-disk and disk
+    /// effects.
     step: Option<(usize, Kind, [u64; 2])>,
     event: u64,
-    /// All places, if somebody wants to crash at each.
+    /// Every position between two effects, if the crash-point enumerator asked for them.
     pub places: Option<Vec<Place>>,
 }
 
 impl Effects {
-    /// `keep` lists every place.
+    /// Creates the tracker. If `keep` is true, it records every position in `places`.
     pub fn new(keep: bool) -> Effects {
         Effects { places: keep.then(Vec::new), ..Effects::default() }
     }
@@ -212,7 +215,7 @@ impl Effects {
         }
     }
 
-    /// What the disk has done since: each operation is an effect of the step.
+    /// Records the disk operations since the last call as effects of the current step.
     pub fn drain(&mut self, m: usize, disk: &MemDisk) {
         let seen = disk.watched();
         let last = seen.len();
@@ -224,7 +227,8 @@ impl Effects {
         }
     }
 
-    /// The step goes on by an effect: its pair, and its number among the disk's or the others.
+    /// Adds an effect to the current step. Returns the new pair, and the effect's index among the
+    /// disk or non-disk effects.
     fn next(&mut self, m: usize, kind: Kind) -> Option<(Pair, u64)> {
         let (_, newest, counts) = self.step.as_mut().filter(|s| s.0 == m)?;
         let pair = (std::mem::replace(newest, kind), kind);
@@ -237,14 +241,13 @@ impl Effects {
         Some((pair, nth))
     }
 
-    /// The next effect is due: its pair, and its number in the event.
+    /// Records an effect that is about to happen. Returns its pair and its index in the event.
     pub fn before(&mut self, m: usize, disk: &MemDisk, kind: Moment) -> Option<(Pair, u64)> {
         self.drain(m, disk);
         self.next(m, kind.into())
     }
 
-    /// One of the pairs that were seen so far: of those without a crash yet, one that came seldom
-    /// rather than one that came often.
+    /// Picks a pair that has occurred but has had no crash yet, preferring rare pairs.
     pub fn rare_pair(&self, draw: u64) -> Option<Pair> {
         let mut open: Vec<(u64, Pair)> = self
             .pairs
@@ -253,7 +256,7 @@ impl Effects {
             .map(|(pair, count)| (count.seen, *pair))
             .collect();
         open.sort_unstable();
-        // The smaller of two draws.
+        // The smaller of two draws favors the rare pairs at the front.
         let n = open.len() as u64;
         let at = (draw % n.max(1)).min((draw >> 16) % n.max(1));
         open.get(at as usize).map(|(_, pair)| *pair)
@@ -273,10 +276,10 @@ pub fn merge(into: &mut BTreeMap<Pair, PairCount>, from: &BTreeMap<Pair, PairCou
     }
 }
 
-/// Pairs that are named at most: a short run misses many.
+/// Maximum number of pairs without a crash that the report lists. A short run leaves many of them.
 const NAMED_MAX: usize = 24;
 
-/// What a run says of its pairs.
+/// Formats the crash coverage for the final report.
 pub fn report(pairs: &BTreeMap<Pair, PairCount>) -> String {
     let hit = pairs.values().filter(|c| c.crashed > 0).count();
     let never: Vec<String> = pairs

@@ -1,8 +1,8 @@
-//! The faults by name: switches, counters and the nemesis' schedule.
+//! The list of faults, their counters, and the nemesis, which decides which fault to inject next.
 //!
-//! A fault is *fired* when it was injected and has *mattered* when something observable came of
-//! it: a message that would have arrived did not, a byte that was written was lost, a connection
-//! was refused. A fault that fires often and never matters tests nothing.
+//! A fault has *fired* when it was injected, and has *mattered* when it had an observable effect,
+//! such as a lost message, a lost write or a refused connection. A fault that fires often and never
+//! matters tests nothing.
 
 use crate::plan::{MS, Plan, SECOND};
 use crate::seed;
@@ -19,7 +19,7 @@ macro_rules! faults {
             pub fn name(self) -> &'static str {
                 match self { $(Fault::$variant => $name,)* }
             }
-            /// What it does, in a line.
+            /// Returns a one-line description of the fault.
             pub fn about(self) -> &'static str {
                 match self { $(Fault::$variant => $about,)* }
             }
@@ -115,7 +115,7 @@ faults! {
     GroupHistory "group-history": "a keyspace is told to keep more or less history than the others",
     GroupSuspend "group-suspend": "a keyspace refuses its clients for a while, and none of its leases ends",
     GroupMove "group-move": "keyspaces on some members only are pinned, drained and spread, and leave who is away",
-    // Whole servers only (tier 2).
+    // Only in the `servers` tier.
     Stop "stop": "a server is asked to stop as by SIGTERM, and does in time",
     LostAnswer "lost-answer": "a member has answered and the client never hears of it",
     Garbled "garbled": "a bit changes between two members: the stream ends, and nothing else comes of it",
@@ -129,14 +129,15 @@ faults! {
 }
 
 impl Fault {
-    /// Faults that only whole servers can meet. Their switches are drawn apart (`tier2::plan`).
+    /// Returns whether the fault exists only in the `servers` tier. `tier2::plan` draws these
+    /// faults separately.
     pub fn is_of_servers(self) -> bool {
         use Fault::*;
         matches!(self, Stop | LostAnswer | Garbled | Stranger | WallJump)
             || matches!(self, Operator | WrongFlags | MixedRestore | Takeover | BackupOutage)
     }
 
-    /// Whether a configuration becomes another one by it.
+    /// Returns whether the fault changes the Raft configuration.
     pub fn changes_members(self) -> bool {
         matches!(
             self,
@@ -151,18 +152,20 @@ impl Fault {
         )
     }
 
-    /// What would spoil too many seeds for anything else if every third had it.
+    /// Returns whether the fault is enabled less often than others. If a third of the seeds had it,
+    /// too few would test anything else.
     pub fn is_rare(self) -> bool {
         use Fault::*;
         matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited)
     }
 
-    /// Whether it is a copy that arrives whatever became of the connection it was sent on.
+    /// Returns whether the fault delivers a copy of a message even after its connection has closed.
     pub fn is_late_copy(self) -> bool {
         matches!(self, Fault::LateReplay | Fault::TurnReplay)
     }
 
-    /// Whether the nemesis does it. The others are properties of links, crashes and clocks.
+    /// Returns whether the nemesis injects the fault as an `Act`. The other faults are properties
+    /// of links, crashes and clocks.
     pub fn is_act(self) -> bool {
         !matches!(
             self,
@@ -221,7 +224,7 @@ impl Counters {
     }
 }
 
-/// The acts, and how they are read from a tape. Fields are numbers, or what else `text::Field` reads.
+/// Defines `Act` and its parser for tapes. Each field must implement `text::Field`.
 macro_rules! acts {
     ($(#[$meta:meta])* pub enum Act {
         $($(#[$about:meta])* $variant:ident $({ $($field:ident: $type:ty),* $(,)? })?,)*
@@ -243,8 +246,8 @@ macro_rules! acts {
 }
 
 acts! {
-/// What the nemesis wants to happen next. The world carries it out, or not when it may not: a
-/// crash of a member that is down already is no crash.
+/// One action of the nemesis. The world ignores an act that does not apply, such as a crash of a
+/// member that is already down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
     Partition {
@@ -271,7 +274,7 @@ pub enum Act {
         draw: u64,
         side: u64,
     },
-    /// Links of `member` (or the one to `other`) go down and up again in turn.
+    /// Repeatedly cuts and restores all links of `member`, or only its link to `other`.
     Flap {
         member: usize,
         other: Option<usize>,
@@ -281,7 +284,7 @@ pub enum Act {
     Swizzle {
         draw: u64,
     },
-    /// One part of a swizzle: nothing leaves for this member until then.
+    /// One part of a swizzle: delays all messages to and from `member` for `for_us`.
     Clog {
         member: usize,
         for_us: u64,
@@ -302,7 +305,7 @@ pub enum Act {
         member: usize,
         for_us: u64,
     },
-    /// The peers of a member have heard nothing of it for as long as they wait.
+    /// The peers of `member` time out waiting for it and close their streams.
     Silence {
         member: usize,
     },
@@ -333,7 +336,7 @@ pub enum Act {
     SpaceBack {
         member: usize,
     },
-    /// What the disk holds now is remembered, and a while later the damage is done.
+    /// Copies the disk, and schedules a `Damage` act `wait_us` later.
     LookAtDisk {
         member: usize,
         fault: Fault,
@@ -355,13 +358,13 @@ pub enum Act {
         after_ops: u64,
         down_us: u64,
     },
-    /// Before the effect of that number from now.
+    /// Crashes `member` just before its `after`-th effect from now.
     CrashBetween {
         member: usize,
         after: u64,
         down_us: u64,
     },
-    /// When one of the pairs of effects that this run has seen least is next met (`effects`).
+    /// Crashes `member` between a pair of effects that has been rare in this run (see `effects`).
     CrashRare {
         member: usize,
         draw: u64,
@@ -423,23 +426,24 @@ pub enum Act {
         first: usize,
         down_us: u64,
     },
-    /// A quorum of one half is lost while the configuration is joint; tried again for so often.
+    /// Takes down a quorum of one half of a joint configuration. Retries up to `tries` times until
+    /// the configuration is joint.
     JointLoss {
         draw: u64,
         tries: u64,
         down_us: u64,
     },
-    /// A member that has lost its disk is removed, and another one added in its place.
+    /// Removes a member that has lost its disk, and adds a replacement.
     Remedy {
         draw: u64,
         tries: u64,
     },
-    /// A member's turn in a wave.
+    /// Crashes one member as part of `Waves`.
     Wave {
         member: usize,
         down_us: u64,
     },
-    /// The membership or the catalogue of groups is to change: `chaos/members.rs`.
+    /// Changes the membership or the catalogue of groups (`World::change_members`).
     Members {
         fault: Fault,
         draw: u64,
@@ -447,14 +451,14 @@ pub enum Act {
 }
 }
 
-/// A time between two bounds, each doubling as likely as the next.
+/// Maps `draw` to a duration between `low` and `high`, where every doubling is equally likely.
 pub fn log_uniform(draw: u64, low: u64, high: u64) -> u64 {
     let doublings = u64::from((high / low).ilog2()) + 1;
     let base = low << (draw % doublings);
     (base + (draw >> 8) % base).min(high)
 }
 
-/// Draws acts from the faults that are on. Each turn draws from a place of its own.
+/// Draws acts from the enabled faults. Each round has its own random generator.
 pub struct Nemesis {
     key: u64,
     turns: u64,
@@ -468,7 +472,7 @@ impl Nemesis {
         Nemesis { key: plan.name.key("nemesis"), turns: 0, rng: plan.stream("nemesis"), choices }
     }
 
-    /// Goes on to the next turn; the number that its details are drawn from.
+    /// Starts the next round, and returns the number that seeds the details of its act.
     pub fn turn(&mut self) -> u64 {
         self.turns += 1;
         let word = seed::at(self.key, self.turns);
@@ -476,14 +480,14 @@ impl Nemesis {
         word
     }
 
-    /// How long until the next act.
+    /// Draws the time until the next act.
     pub fn gap_us(&mut self, plan: &Plan) -> u64 {
         self.rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)
     }
 
-    /// What to do next to `members` members.
+    /// Draws the next act for a cluster of `members` members.
     pub fn next(&mut self, plan: &Plan, members: usize) -> Option<Act> {
-        // Always the same number of draws: an act that is left out shifts nothing.
+        // Always make the same number of draws, so that omitting an act shifts no other draw.
         let rng = &mut self.rng;
         let (what, heal) = (rng.next_u64(), rng.chance(1, 3));
         let (a, b) = (rng.next_u64(), rng.next_u64());
@@ -492,7 +496,7 @@ impl Nemesis {
         let n = members as u64;
         let c = rng.next_u64();
         let member = (a % n) as usize;
-        // A member that is alone has links to nobody: whatever is done to them does nothing.
+        // In a one-member cluster `other` equals `member`, and link faults have no effect.
         let other = ((a % n + 1 + b % (n - 1).max(1)) % n) as usize;
         if heal {
             return Some(Act::Heal);
@@ -514,7 +518,8 @@ impl Nemesis {
             Fault::Flapping => Act::Flap {
                 member,
                 other: c.is_multiple_of(2).then_some(other),
-                // Around half the election timeout: about when a follower gives a leader up.
+                // The period is around half the election timeout, close to when a follower gives up
+                // on its leader.
                 period_us: plan.election_us() * (2 + c / 2 % 9) / 8,
                 turns: 4 + c % 12,
             },

@@ -1,5 +1,5 @@
-//! How a seed ends: everything heals, everybody catches up, everything is read; then the power
-//! fails everywhere at once, and everything is read again.
+//! The final checks of a run. All faults are healed, all members catch up, and all data is read.
+//! Then every member loses power at once, and all data is read again.
 
 use crate::faults::Fault;
 use crate::history::Call;
@@ -14,20 +14,21 @@ use quorate::types::command::{PutRequest, RangeRequest};
 use quorate::types::{Command, GroupId, KeyRange};
 use std::collections::BTreeMap;
 
-/// What a disk takes for one chunk of a state, read there and kept here.
+/// Disk time for one snapshot chunk, to read it on the sender and store it on the receiver.
 const CHUNK_READ_US: u64 = 2 * MS;
-/// An entry without its key's stem and its value.
+/// Estimated size of an entry, excluding the key stem and the value.
 const ENTRY_BYTES: usize = 200;
 
 impl World {
-    /// Time enough for elections, a client that waits for a dead member, and a snapshot.
+    /// Returns the liveness bound: enough time for elections, a client timing out on a dead member,
+    /// and a snapshot.
     pub fn bound_us(&self) -> u64 {
         self.plan.election_us() * 10 + self.plan.timeout_us * 2 + 10 * SECOND
     }
 
-    /// The same where time may also go into what lies in logs and is not committed: after hours of
-    /// freezes that can be tens of thousands of entries, and where appends are small and one is
-    /// under way at a time, each takes a round.
+    /// Returns `bound_us` plus the time to commit the backlog in the Raft logs. After hours of
+    /// freezes the backlog can be tens of thousands of entries, and with small appends and one in
+    /// flight at a time, each entry takes a round trip.
     pub fn bound_with_backlog_us(&self) -> u64 {
         let delay = self.plan.delay;
         let round_us = 2 * (delay.min_us + 2 * delay.mean_us + self.plan.sync_us);
@@ -44,8 +45,8 @@ impl World {
         self.bound_us() + backlog.div_ceil(at_once as u64) * round_us
     }
 
-    /// How long a state takes to fetch, chunk by chunk: with chunks of 512 bytes that is most of
-    /// the time a newcomer needs.
+    /// Estimates the time to fetch a Raft snapshot chunk by chunk. With 512-byte chunks, this is
+    /// most of the time that a new member needs.
     pub fn fetch_us(&self) -> u64 {
         let bytes = self.slots.iter().map(|slot| slot.disk.used_below(STORE).1).max().unwrap_or(0);
         let delay = self.plan.delay;
@@ -63,13 +64,13 @@ impl World {
         self.holder_dies()?;
         self.settle()?;
         self.make_room()?;
-        // At once: leases go on to end as time goes by.
+        // Compare immediately, because leases keep expiring as time passes.
         self.compare_with_model()?;
         self.verify_stores()?;
         self.watchers_catch_up(self.bound_us())?;
         self.rests()?;
         self.resting_leader_dies()?;
-        // The power fails everywhere.
+        // Cut the power of all members.
         self.note(|| "the power fails everywhere".to_owned());
         for m in 0..self.slots.len() {
             if self.slots[m].live.is_some() {
@@ -103,7 +104,7 @@ impl World {
         self.chaos.foreign.clear();
         for m in 0..self.slots.len() {
             if self.slots[m].condition == Condition::Down {
-                // A restart that is on the calendar for later is too late now.
+                // Restart now instead of waiting for a restart that is scheduled for later.
                 self.slots[m].restart_at_us = self.now_us;
                 self.restart(m)?;
             }
@@ -111,7 +112,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether every group answers some calls within the bound that begin from now on.
+    /// Returns whether, within `bound_us`, every group answers at least three calls that begin from
+    /// now on.
     pub fn all_answer(&mut self, bound_us: u64) -> Result<bool, Violation> {
         self.service.began_us = self.now_us;
         self.service.acks.clear();
@@ -120,7 +122,7 @@ impl World {
         })
     }
 
-    /// Within a bound every group answers calls that began after the healing.
+    /// Checks that every group answers new calls within the bound after the healing.
     fn serve_again(&mut self) -> Checked {
         self.call_back(self.bound_with_backlog_us())?;
         if !self.all_answer(self.bound_with_backlog_us())? {
@@ -135,11 +137,12 @@ impl World {
         self.takes_writes(self.bound_with_backlog_us())
     }
 
-    /// Every group takes a write of the first client: a leader that only answers reads, because a
-    /// hand-over or a change of the configuration never ends, serves nobody. It asks one member
-    /// after the other and takes back none of its questions before the end, and a write that is
-    /// committed counts although the member that was asked has answered that it takes too long:
-    /// where more waits in front of each than patience lasts, all are taken and none in time.
+    /// Checks that every group accepts a write from the first client. This catches a leader that
+    /// answers only reads because a leadership transfer or configuration change never finishes.
+    ///
+    /// The client tries one member after another and cancels no call until the end. A committed
+    /// write counts even if its member reported a timeout: when the backlog outlasts the timeout,
+    /// every write commits but none in time.
     pub fn takes_writes(&mut self, bound_us: u64) -> Checked {
         if self.may_refuse_writes() {
             return Ok(());
@@ -149,7 +152,7 @@ impl World {
             self.service.began_us = self.now_us;
             self.service.wrote.clear();
             let mut asked = Vec::new();
-            // A group may still come to its end by what was asked before.
+            // An earlier request may still destroy the group.
             while !self.service.wrote.contains(&group) && self.groups().contains(&group) {
                 if self.now_us >= end {
                     let detail = format!("group {group} has taken no write within the bound");
@@ -179,8 +182,8 @@ impl World {
         Ok(())
     }
 
-    /// A removed member that has heard of none of those who are left has nobody to learn of its removal
-    /// from. Its operator stops it.
+    /// Stops, as an operator would, each removed member that knows none of the remaining members.
+    /// Such a member has no peer from which to learn of its removal.
     fn stop_orphans(&mut self) {
         for m in 0..self.slots.len() {
             let (slot, members) = (&self.slots[m], &self.chaos.roster.root.members);
@@ -192,14 +195,15 @@ impl World {
         }
     }
 
-    /// Every member applies everything that is committed, and the wiped ones have stopped.
+    /// Waits until every member has applied all committed entries and the wiped members have
+    /// stopped.
     pub fn settle(&mut self) -> Checked {
         let end = self.now_us + self.bound_with_backlog_us() + self.fetch_us();
         let even = |w: &World| {
             let groups = w.groups();
             let root = &w.chaos.roster.root;
             w.clients.iter().all(|c| c.open.is_empty())
-                // Whoever was to leave has left, and nothing else is under way.
+                // Every departing member has left, and no other change is in progress.
                 && root.departing.is_none()
                 && w.is_membership_quiet()
                 && groups.iter().all(|group| !w.judges.safety.confs.newest(*group).is_joint())
@@ -207,8 +211,8 @@ impl World {
                     let Some(live) = &slot.live else {
                         return slot.is_gone();
                     };
-                    // One that knows of its removal stays until the others know as well, and where
-                    // too few of those are left to tell it so, for a minute.
+                    // A member that knows of its own removal keeps running until the others know
+                    // too, or for a minute if too few of them are left to confirm it.
                     if !root.members.contains_key(&slot.node) {
                         return !slot.wiped && !live.root().members.contains_key(&slot.node);
                     }
@@ -265,11 +269,11 @@ impl World {
         Ok(())
     }
 
-    /// The whole content of every replica, looked at from inside.
+    /// Compares the full content of every replica with the model, reading the stores directly.
     pub fn compare_with_model(&mut self) -> Checked {
         let everything = everything();
         let mut hashes = BTreeMap::new();
-        // One that was removed and stays for a while has what there was until then.
+        // A removed member that is still running has only the data from before its removal.
         for m in (0..self.slots.len()).filter(|m| !self.is_removed(*m)).collect::<Vec<_>>() {
             for group in self.groups_on(m) {
                 let Some(live) = &self.slots[m].live else { continue };
@@ -293,7 +297,8 @@ impl World {
                     found.0
                 );
                 if self.slots[m].damaged.is_some() {
-                    // The damage may lie where only these look, and they cannot say so.
+                    // The damage may be in pages that only the following checks read, and they
+                    // cannot return a storage error.
                     continue;
                 }
                 let leases = live.leases(group);
@@ -329,8 +334,8 @@ impl World {
         Ok(())
     }
 
-    /// A group answers a linearizable read of the first client, which asks one member after the
-    /// other.
+    /// Returns whether the group answers a linearizable read within `bound_us`. The first client
+    /// tries one member after another.
     pub fn answers(&mut self, group: GroupId, bound_us: u64) -> Result<bool, Violation> {
         let end = self.now_us + bound_us;
         self.service.began_us = self.now_us;
@@ -349,12 +354,12 @@ impl World {
         Ok(true)
     }
 
-    /// A linearizable read of everything, from every member that is left: all that was ever
-    /// acknowledged is there.
+    /// Reads all keys linearizably from every remaining member, to verify that no acknowledged
+    /// write was lost.
     fn read_everything(&mut self) -> Checked {
         let everything = everything();
         for m in 0..self.slots.len() {
-            // One that was removed and has just started again turns clients away until it ends.
+            // A removed member that has just restarted rejects clients until it stops.
             if self.slots[m].is_gone() || self.is_removed(m) {
                 continue;
             }

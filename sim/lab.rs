@@ -1,7 +1,8 @@
-//! Whole members beside the world: clusters of their own on disks of their own, for questions that
-//! must not disturb the history that is being played. Does a restored cluster come to life? Who
-//! refuses whom? Their cores, logs and stores are the product's; their network loses nothing and
-//! their disks do at once what they are told, and so they run in rounds instead of events.
+//! Separate small clusters with their own disks, for experiments that must not disturb the main
+//! run, such as whether a restored cluster starts or which members refuse each other.
+//!
+//! The cores, WALs and stores are the product's. The network is lossless and the disks are
+//! instantaneous, so these clusters run in rounds instead of events.
 
 use crate::member::{Birth, Live, meet};
 use crate::plan::{MS, Plan};
@@ -20,7 +21,7 @@ struct Inmate {
     incarnation: Incarnation,
 }
 
-/// A cluster that runs by itself. Nobody in it lags, so that nobody ever needs a state.
+/// A cluster that runs apart from the world. No member lags, so none ever needs a Raft snapshot.
 #[derive(Default)]
 pub struct Lab {
     members: Vec<Inmate>,
@@ -30,15 +31,15 @@ pub struct Lab {
     next_token: u64,
     answers: BTreeMap<Token, Result<Answer, ApiError>>,
     wires: Vec<(NodeId, Incarnation, NodeId, NodeMessage)>,
-    /// Who has said that it ends, and why.
+    /// The members that asked to stop, with their reasons.
     pub stopped: BTreeMap<usize, StopReason>,
-    /// Applies `BETRAYED` where the others apply `AGREED`.
+    /// The member that applies `BETRAYED` where the others apply `AGREED`.
     pub traitor: Option<usize>,
-    /// What the first member has applied.
+    /// The entries that the first member has applied.
     pub applied: Vec<(GroupId, Entry)>,
 }
 
-/// A value, and what a state machine that has gone wrong makes of it.
+/// The value that the diverging member replaces with `BETRAYED`.
 pub const AGREED: &[u8] = b"as it was agreed";
 const BETRAYED: &[u8] = b"something entire";
 
@@ -48,7 +49,7 @@ impl Lab {
         Lab { tick_ms, election_ms, next_token: 1, ..Lab::default() }
     }
 
-    /// Starts a member on what `disk` holds; `process` names its life.
+    /// Starts a member from `disk`. `process` identifies the new process.
     pub fn start(
         &mut self,
         plan: &Plan,
@@ -62,7 +63,7 @@ impl Lab {
         Ok(())
     }
 
-    /// The member's process ends, and another one starts on what `disk` holds.
+    /// Replaces the process of member `m` with a new one that starts from `disk`.
     pub fn restart(
         &mut self,
         m: usize,
@@ -77,7 +78,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Lets time pass, `elections` election timeouts, or until it `is_done`.
+    /// Runs until `is_done` returns true, for at most `elections` election timeouts. Returns
+    /// whether it did.
     pub fn run(
         &mut self,
         elections: u64,
@@ -97,8 +99,8 @@ impl Lab {
         self.members.len()
     }
 
-    /// Lets the members meet and time pass until every group has a leader; whether that came
-    /// within ten election timeouts. `Err` when members of one cluster refuse each other.
+    /// Connects the members and runs until every group has a leader. Returns whether that happened
+    /// within ten election timeouts, or an error if the members refuse each other.
     pub fn settle(&mut self, groups: &[GroupId]) -> Result<bool, String> {
         for a in 0..self.members.len() {
             for b in a + 1..self.members.len() {
@@ -124,7 +126,7 @@ impl Lab {
         (0..self.members.len()).find(leads)
     }
 
-    /// Writes through one member, and waits for the answer as long as a client would.
+    /// Puts a key through member `m`, and waits for the response as long as a client would.
     pub fn put(
         &mut self,
         m: usize,
@@ -137,7 +139,7 @@ impl Lab {
         answer.map_err(|error| format!("{error:?}"))
     }
 
-    /// The answer, or why there is none.
+    /// Proposes `command` through member `m`. The outer error means that no response came.
     pub fn write(
         &mut self,
         m: usize,
@@ -146,7 +148,7 @@ impl Lab {
     ) -> Result<Result<Answer, ApiError>, String> {
         let token = Token(self.next_token);
         self.next_token += 1;
-        // A state that is restored has its users, and lets root do everything.
+        // A restored state may have auth enabled, so act as root.
         let auth = self.members[m].live.auth(group).filter(|auth| auth.is_enabled());
         self.handle(
             m,
@@ -166,14 +168,14 @@ impl Lab {
         self.members[m].live.handle(self.now_ms, action);
     }
 
-    /// One tick for everybody, then turns until nobody has anything left to say.
+    /// Ticks every member, then runs them until none has any message or work left.
     fn round(&mut self) -> Result<(), StorageError> {
         self.now_ms += self.tick_ms;
         for m in 0..self.members.len() {
             let now_ms = self.now_ms;
             self.handle(m, Action::Tick { now_ms });
         }
-        // Each turn answers what the one before has said: a bound only against a bug.
+        // Each pass handles the messages of the previous one. The limit only guards against a bug.
         for _ in 0..1_000 {
             let mut busy = false;
             for m in 0..self.members.len() {
@@ -192,7 +194,8 @@ impl Lab {
         Ok(())
     }
 
-    /// One turn of a member's core, and everything that its lanes find to do. Whether there was any.
+    /// Runs one iteration of a member's core and all resulting work of its workers. Returns whether
+    /// there was any.
     fn turn(&mut self, m: usize) -> Result<bool, StorageError> {
         let now_ms = self.now_ms;
         let Inmate { live, node, incarnation } = &mut self.members[m];

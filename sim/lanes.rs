@@ -1,4 +1,4 @@
-//! The steps of a member's lanes as events: what production does on threads, one piece at a time.
+//! Runs a member's workers as events, one step at a time. In production they run on threads.
 
 use crate::effects::Moment;
 use crate::faults::Fault;
@@ -15,13 +15,13 @@ use quorate::types::{LogIndex, StorageError};
 use quorate::wal::Record;
 use std::cmp::Ordering;
 
-/// How long a lane's result takes to reach others.
+/// Time for a worker's result to reach another thread.
 const HAND_OVER_US: u64 = 20;
-/// A sync that takes long is looked at again after this.
+/// Interval at which a stalled step checks whether the stall has ended.
 const STALL_PIECE_US: u64 = 10 * MS;
 
-/// Whether all of a step's effects were acted on. The outer error is a broken promise, the inner one the
-/// disk's.
+/// Result of a worker step: whether its effects have all been handled already. The outer error is a
+/// violated invariant, and the inner one a storage error.
 type Done = Result<Result<bool, StorageError>, Violation>;
 
 impl World {
@@ -35,7 +35,7 @@ impl World {
         if let Some((fault, until_us)) = stall
             && until_us > self.now_us
         {
-            // In pieces: the stall ends early when service is promised.
+            // Wait in short slices, because a fault-free phase ends the stall early.
             let rest = until_us - self.now_us;
             self.report.faults.mattered(fault);
             let p = self.slots[m].process;
@@ -73,7 +73,7 @@ impl World {
         Ok(())
     }
 
-    /// What the step that begins is about.
+    /// Classifies the step that `work` is about to run.
     fn kind_of_step(&self, m: usize, work: Work) -> Moment {
         let Some(live) = &self.slots[m].live else { return Moment::Turn };
         let now_ms = self.slots[m].now_ms(self.now_us);
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// Tells the core, in the order of telling.
+    /// Sends `action` to the core after a fixed delay, which preserves the order of actions.
     pub(super) fn tell(&mut self, m: usize, action: Action) {
         self.tell_after(HAND_OVER_US, m, action);
     }
@@ -157,13 +157,13 @@ impl World {
         if !wiped {
             self.judges.safety.on_synced(node);
         }
-        // Its thread is the log's.
+        // The core runs on the WAL worker's thread, so it learns of the sync without delay.
         self.act(m, action)?;
         self.kick(m);
         Ok(Ok(true))
     }
 
-    /// What leaves the memory must be in the store.
+    /// Evicts unused keyspaces, and checks that the store holds the state that was evicted.
     fn fold(&mut self, m: usize) -> Done {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let folded = match self.slots[m].live.as_mut().map(|live| live.fold(now_ms)).transpose() {
@@ -213,7 +213,7 @@ impl World {
                 other => next.push(other),
             }
         }
-        // The applier does nothing else until all of it is known where it should be.
+        // The apply worker does nothing else until these results are published.
         let live = self.live(m);
         live.busy[1] = !next.is_empty();
         if live.busy[1] {
@@ -224,11 +224,12 @@ impl World {
         Ok(Ok(false))
     }
 
-    /// A replica's state has moved on: it must be what every other replica had there.
+    /// Checks a replica after it has applied a batch. Its state must equal that of every other
+    /// replica at this index.
     fn applied(&mut self, m: usize, batch: &AppliedBatch, before: LogIndex) -> Checked {
         let node = self.slots[m].node;
         let group = batch.group;
-        // What had been applied before is passed over without a verdict.
+        // Changes that were applied earlier are skipped, and get no new verdict.
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
             let leaving = self.judges.safety.confs.newest(group).learners_next.len();
             self.judges.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
@@ -268,7 +269,7 @@ impl World {
         Ok(Ok(true))
     }
 
-    /// What a member says to people is looked at for what must not happen, and for what a run has seen.
+    /// Checks an event that a member logs for violations, and records it for coverage.
     pub(super) fn told(&mut self, m: usize, told: &Told) -> Checked {
         match told {
             Told::Offered { group, meta, .. } => {

@@ -1,9 +1,10 @@
-//! The simulator, tier 1: whole members in one thread, on a virtual clock, a crashable disk and a
-//! network that loses, delays, repeats and reorders. One seed, one history.
+//! The simulator. Its `members` tier runs whole members in one thread, with a virtual clock, disks
+//! that can lose power, and a network that drops, delays, duplicates and reorders messages. The
+//! seed determines the entire run.
 //!
-//! SIMULATION.md says how to run it, how to replay a seed and how to add to it. Read first: `world` (the
-//! loop), then `plan` (what a seed draws), `safety` and `history` (the checkers), `model` (what replies
-//! are compared with).
+//! SIMULATION.md explains how to run it, replay a seed and extend it. Start with `world` (the event
+//! loop), then read `plan` (what a seed draws), `safety` and `history` (the checkers), and `model`
+//! (the reference for responses).
 
 #[cfg(not(madsim))]
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
@@ -52,7 +53,7 @@ fn repository() -> &'static std::path::Path {
 }
 
 fn main() -> ExitCode {
-    // Cargo begins in sim/; whoever names a tape or a trace stands above it.
+    // Cargo starts in sim/, but users give tape and trace paths relative to the repository root.
     std::env::set_current_dir(repository()).expect("the repository is there");
     run::main()
 }

@@ -1,4 +1,5 @@
-//! One running member: the core and the lanes that production puts on threads, and what its edges know.
+//! One running member: its core, its workers, and stand-ins for the state that the transport and
+//! API keep in production.
 
 use crate::coverage::{Facet, conf_kind, peer_phase, role};
 use crate::history::{Answer, LeaseRow};
@@ -46,24 +47,24 @@ pub const FOREIGN_CLUSTER: ClusterId = ClusterId(0xf0e);
 pub const WAL_DIR: &str = "/data/member/wal";
 pub const STORE: &str = "/data/member/snap/db";
 
-/// Whose data directory a slot's disk holds, and how it comes into being.
+/// The identity of a member, and the settings with which its data directory is created and opened.
 #[derive(Clone, Debug)]
 pub struct Birth {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Where its process listens.
+    /// The URLs on which the member listens for peers.
     pub peer_urls: Vec<String>,
     pub origin: Origin,
-    /// The release and flags of its next start.
+    /// The release and upgrade flags for the member's next start.
     pub binary: UpgradeConfig,
 }
 
-/// How a data directory comes into being.
+/// How a data directory is initialized.
 #[derive(Clone, Debug)]
 pub enum Origin {
-    /// With a new cluster of these members.
+    /// By bootstrapping a new cluster of these members.
     New { members: Vec<(NodeId, Vec<String>)> },
-    /// Empty, to be filled by the cluster that the member was added to.
+    /// Empty, to be filled by the cluster that the member joins.
     Join,
 }
 
@@ -83,17 +84,18 @@ impl Origin {
     }
 }
 
-/// The kinds of work that lanes do; the number goes into the trace.
+/// The kinds of work that a member schedules. The discriminant is part of the trace hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     Log,
     State,
     Store,
-    /// Ends the core's turn: what was handled since the last one leaves together.
+    /// Ends an iteration of the core's loop, and emits the effects of all actions since the
+    /// previous one.
     Turn,
-    /// What was applied is told to watchers and to the core.
+    /// Publishes applied entries to the watchers and the core.
     Publish,
-    /// Progress that is due, and watchers that read the past.
+    /// Sends due progress notifications, and serves watchers that are catching up.
     Upkeep,
 }
 
@@ -110,39 +112,41 @@ impl Work {
     }
 }
 
+/// The in-memory state of a member's running process.
 pub struct Live {
     pub member: Engine,
     identity: LocalIdentity,
     book: PeerBook,
-    /// The newest term of each group that its log was given.
+    /// The latest term of each group that was written to the WAL.
     pub terms: BTreeMap<GroupId, Term>,
-    /// Where each group's newest state for others was pinned.
+    /// The index of the latest Raft snapshot that the member offered for each group.
     pub pinned: BTreeMap<GroupId, LogIndex>,
-    /// Lanes whose next step is on the calendar: the log's, the state's, the store's.
+    /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
     pub busy: [bool; 3],
     pub turn_due: bool,
-    /// The catalogue at the begin and at the end of the newest turn.
+    /// The root state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<RootState>; 2],
-    /// What follows from the last step of the state's lane.
+    /// Effects of the apply worker's last step that are waiting to be published.
     pub publishing: Vec<Effect>,
     rooms: BTreeMap<GroupId, WatchRoom>,
-    /// What the store had of each keyspace when it was last folded. Readers and judges look here, so that looking
-    /// unfolds nothing.
+    /// Each keyspace's stored state as of its last eviction. Readers and checkers use this copy, so
+    /// that they do not load the keyspace.
     folded: BTreeMap<GroupId, (LogIndex, Keyspace)>,
     watch: WatchPlan,
-    /// The tokens it remembers of each group, as of the index that was published last.
+    /// Each group's simple auth tokens, as of the last published index.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
     token_ttl_ms: u64,
-    /// It began, or went on, to raise its store format without being asked.
+    /// Whether the member began or resumed raising its store format at startup, without being
+    /// asked.
     pub has_prepared_at_boot: bool,
 }
 
-/// What a power failure right after the start would leave.
+/// The state that would survive a power failure right after a member starts.
 pub struct Found {
     pub logs: BTreeMap<GroupId, LogShape>,
-    /// The newest checkpoint, or what is wrong with the store.
+    /// The number of the latest checkpoint, or what is wrong with the store.
     pub checkpoint: Result<u64, String>,
-    /// What is wrong with the checkpoint before it.
+    /// The result of verifying the previous checkpoint.
     pub older: Result<(), String>,
 }
 
@@ -162,7 +166,7 @@ impl Live {
         core.lost_ms = core.election_ms() * (1 + plan.seed % 4);
         core.learners_max = 2;
         core.upgrade = birth.binary;
-        // In a third of the seeds the rest of leases is told often.
+        // A third of the seeds checkpoint the leases' remaining TTLs frequently.
         let mut draw = quorate::types::prng::Prng::stream(plan.seed, "lease-checkpoints");
         core.lease_checkpoint_ms = draw.next_u64().is_multiple_of(3).then_some(10 * core.tick_ms);
         core.deleted_grace_ms = plan.deleted_grace_us() / 1000;
@@ -177,7 +181,8 @@ impl Live {
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot(arc, config)?;
         member.state.bounds = plan.state_bounds();
-        // What a power failure would leave right now: all that the member builds on must be in it.
+        // Read what would survive a power failure now. It must include everything that the member
+        // starts from.
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
         let checkpoint = durable_checkpoint(&durable, store_options);
         let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
@@ -217,7 +222,7 @@ impl Live {
         Ok((live, found))
     }
 
-    /// The newest cluster version that its release supports.
+    /// Returns the newest cluster version that the member's release supports.
     pub fn supported(&self) -> ClusterVersion {
         self.member.core.config().upgrade.supported
     }
@@ -226,7 +231,8 @@ impl Live {
         &self.member.state.applier
     }
 
-    /// Folds unused keyspaces; of each, what was applied and its hash before.
+    /// Evicts unused keyspaces. Returns the applied index and state hash that each had before its
+    /// eviction.
     pub fn fold(
         &mut self,
         now_ms: u64,
@@ -259,7 +265,7 @@ impl Live {
         let folded = || self.as_folded(group).map(|(applied, it)| (*applied, it.state_hash()));
         self.applier().state_hash(group).or_else(folded)
     }
-    /// How many each group holds.
+    /// Returns the number of key versions that each group holds.
     pub fn versions(&self) -> impl Iterator<Item = (GroupId, u64)> {
         let folded = self
             .folded
@@ -268,7 +274,7 @@ impl Live {
         self.applier().groups().map(|group| (group, self.applier().versions(group))).chain(folded)
     }
 
-    /// Tells the core the time and one action.
+    /// Passes the current time and one action to the core.
     pub fn handle(&mut self, now_ms: u64, action: Action) {
         self.member.core.at(now_ms);
         if let Action::Tick { now_ms } = &action {
@@ -283,7 +289,7 @@ impl Live {
         self.member.core.end_turn()
     }
 
-    /// Whom to talk to follows from the membership.
+    /// Updates the peer book from the membership in `root`.
     pub fn follow_root(&mut self, root: &RootState) {
         self.book.set_cluster_version(root.version);
         for (id, member) in &root.members {
@@ -298,12 +304,13 @@ impl Live {
         }
     }
 
-    /// Whether the cluster's log has bound this member to its data directory, as far as it knows.
+    /// Returns whether, as far as this member knows, the Raft log has bound it to its data
+    /// directory.
     pub fn is_bound(&self) -> bool {
         self.bound(self.identity.node) == Some(self.identity.incarnation)
     }
 
-    /// Somebody has told it who is in the cluster (`transport::roster`).
+    /// Adds the members that a peer reported to the peer book, as `transport::roster` does.
     pub fn heard_of(&mut self, root: &RootState) {
         for id in root.members.keys() {
             if !self.book.is_known(*id) && !self.book.is_removed(*id) {
@@ -312,7 +319,8 @@ impl Live {
         }
     }
 
-    /// `peer` refuses it for what it is: whether most of the others do.
+    /// Records that `peer` rejected this member's identity. Returns whether a majority of the peers
+    /// has done so.
     pub fn is_refused_by(&mut self, peer: NodeId) -> bool {
         self.book.refused_by(self.identity.node, peer)
     }
@@ -320,8 +328,8 @@ impl Live {
     pub fn root(&self) -> Arc<RootState> {
         self.member.core.root().clone()
     }
-    /// Whether the handshake has been told of a removal: the frames of the turn that brings it
-    /// leave before.
+    /// Returns whether the peer book has recorded the removal of `node`. The frames of the
+    /// iteration that applies a removal are sent before the book is updated.
     pub fn has_removed(&self, node: NodeId) -> bool {
         self.book.is_removed(node)
     }
@@ -329,23 +337,23 @@ impl Live {
         self.member.core.group_ids().collect()
     }
 
-    /// The group's watchers: the hub as production drives it.
+    /// Returns the group's watch hub, which is the one that production uses.
     pub fn room(&mut self, group: GroupId) -> Option<&mut WatchRoom> {
         self.rooms.get_mut(&group)
     }
-    /// Opens the room of a group that is new here; its present is `revision`.
+    /// Creates the watch hub of a group that is new on this member, at `revision`.
     fn open_room(&mut self, group: GroupId, revision: i64) {
         let plan = &self.watch;
         let mut room = WatchRoom::new(revision, plan.progress_ms);
         room.set_bounds(plan.buffer_bytes, plan.records);
         self.rooms.insert(group, room);
     }
-    /// The group has moved away.
+    /// Drops the watch hub and tokens of a group that has moved to other members.
     pub fn forget(&mut self, group: GroupId) {
         self.rooms.remove(&group);
         self.tokens.remove(&group);
     }
-    /// Follows what was applied with the tokens.
+    /// Updates the group's tokens with the changes applied up to `applied`.
     pub fn follow_tokens(
         &mut self,
         group: GroupId,
@@ -359,14 +367,14 @@ impl Live {
         changes.into_iter().for_each(|change| tokens.changed(change, now_ms));
         *at = applied;
     }
-    /// Tells the group's watchers.
+    /// Publishes `events` to the group's watchers.
     pub fn tell_watchers(&mut self, group: GroupId, events: Events) {
         match self.rooms.get_mut(&group) {
             Some(room) => room.publish(events),
             None => self.open_room(group, events.revision),
         }
     }
-    /// Whom a token stands for, as of which index.
+    /// Returns the index up to which tokens are known, and the user that `token` belongs to.
     pub fn token_user(
         &mut self,
         group: GroupId,
@@ -386,14 +394,15 @@ impl Live {
         self.said_and_facet(group).map(|both| both.0)
     }
 
-    /// Whether it fetches the group's state, or has a follower that it is about to tell to.
+    /// Returns whether the member is fetching a Raft snapshot of the group, or has a follower that
+    /// needs one.
     pub fn moves_state(&self, group: GroupId) -> bool {
         let behind = |peer: &PeerStatus| peer.state == PeerState::Snapshot;
         self.member.core.is_fetching(group)
             || self.status(group).is_some_and(|status| status.progress.iter().any(behind))
     }
 
-    /// What a replica says of itself, and what is left of it when the numbers are gone.
+    /// Returns the replica's status, for the safety checker and for coverage.
     pub fn said_and_facet(&self, group: GroupId) -> Option<(Said, Facet)> {
         let status = self.status(group)?;
         let is_fetching = self.member.core.is_fetching(group);
@@ -427,14 +436,15 @@ impl Live {
         self.member.core.status(group)
     }
 
-    /// Requests and reads that wait inside the core: bounded.
+    /// Returns the number of requests and jobs queued in the core and workers, which must stay
+    /// bounded.
     pub fn waiting(&self) -> usize {
         let Engine { core, log, state, store, .. } = &self.member;
         core.pending() + log.waiting() + state.waiting() + store.waiting()
     }
 
-    /// Whether the applier has the group: not before it is created or fetched, nor once it is
-    /// destroyed.
+    /// Returns whether the applier has the group, which is false before the group is created or
+    /// fetched and after it is destroyed.
     pub fn has_state(&self, group: GroupId) -> bool {
         self.state_hash(group).is_some()
     }
@@ -443,12 +453,12 @@ impl Live {
         self.state_hash(group).map_or(LogIndex::ZERO, |s| s.0)
     }
 
-    /// The data directory that this member believes to be `node`'s.
+    /// Returns the incarnation that this member has on record for `node`.
     pub fn bound(&self, node: NodeId) -> Option<Incarnation> {
         self.member.core.root().members.get(&node)?.incarnation
     }
 
-    /// Whether every checkpoint that a start may begin with has applied the entry.
+    /// Returns whether both checkpoints that a restart could use include the entry at `index`.
     pub fn holds_for_good(&self, group: GroupId, index: LogIndex) -> bool {
         let store = self.applier().store();
         [store.group_metas(), store.older_group_metas()].iter().all(|metas| {
@@ -457,10 +467,10 @@ impl Live {
         })
     }
 
-    /// Every lease with its keys, from the newest applied state.
+    /// Reads every lease with its keys from the latest applied state.
     pub fn read_all_leases(&self, group: GroupId) -> Result<Answer, StorageError> {
         if !self.has_state(group) {
-            // Not heard of yet, or destroyed.
+            // The member does not know the group yet, or has destroyed it.
             return Ok(Answer::Failed { error: ApiError::KeyspaceNotFound, never: false });
         }
         let leases = self.read_leases(group)?;
@@ -480,7 +490,7 @@ impl Live {
         }
     }
 
-    /// Each lease with its TTL and its keys, in order of their ids.
+    /// Returns each lease with its TTL and keys, ordered by ID.
     pub fn leases(&self, group: GroupId) -> Vec<LeaseRow> {
         self.read_leases(group).expect("leases can be read")
     }
@@ -496,7 +506,7 @@ impl Live {
         Ok(all)
     }
 
-    /// (revision, compact revision, alarms) of what is applied.
+    /// Returns the revision, compact revision and alarms of the applied state.
     pub fn numbers(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
         let view = self.view(group).expect("the member has the group");
         (view.revision(), view.compact_revision(), view.alarms(None))
@@ -520,7 +530,7 @@ impl Live {
         }
     }
 
-    /// Users and roles as applied here; `None` without the group.
+    /// Returns the applied users and roles, or `None` if the member does not have the group.
     pub fn auth(&self, group: GroupId) -> Option<Arc<AuthState>> {
         self.view(group).map(|view| view.auth().clone())
     }
@@ -545,7 +555,7 @@ impl Live {
     pub fn book(&self) -> &PeerBook {
         &self.book
     }
-    /// The other members, as this one knows them.
+    /// Returns the other members that this member knows.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
         let own = self.identity.node;
         self.member.core.root().members.keys().copied().filter(move |id| *id != own)
@@ -554,7 +564,7 @@ impl Live {
         self.member.core.counters().0.frames_refused
     }
 
-    /// Terms, votes, logs, membership and data as one number.
+    /// Returns a hash of the member's terms, votes, log positions, membership and data.
     pub fn fingerprint(&self) -> u64 {
         let groups: Vec<_> = self
             .member
@@ -571,7 +581,7 @@ impl Live {
     }
 }
 
-/// Limits that no flag reaches, small enough for their edges to be met in seconds.
+/// Sets internal limits that no flag exposes, to values small enough for a run to reach in seconds.
 pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     boot.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
     boot.store.cache_bytes = plan.cache_bytes;
@@ -595,7 +605,8 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     boot
 }
 
-/// What `from` says to `to`: its second hello, about the number that `to` has drawn.
+/// Returns the second hello that `from` sends to `to`, with its proof for the nonce `drawn` that
+/// `to` chose.
 fn greets(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
     let hello = from.identity.hello(to.identity.node, StreamKind::Messages, nonce);
     let hello = Hello { protocol_version: from.supported().0, ..hello };
@@ -603,9 +614,9 @@ fn greets(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
     carried(&hello).expect("a hello arrives as it was sent")
 }
 
-/// Two members shake hands, both ways; what each refuses, if it does.
+/// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
 pub fn meet(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
-    // Each finds the other at its own address, whatever it then thinks of it.
+    // Each member finds the other at the expected address, whether or not it then accepts it.
     a.book.pin(b.identity.node, Mark::of(b.identity.incarnation));
     b.book.pin(a.identity.node, Mark::of(a.identity.incarnation));
     let (nonce_a, nonce_b) = (a.identity.incarnation.0 ^ 5, b.identity.incarnation.0 ^ 9);

@@ -1,11 +1,12 @@
-//! The network between members: directed links with state, delay and faults of their own.
+//! The network between members: directed links, each with its own state, delays and faults.
 //!
-//! A link is open or cut, and slow or not. What is sent over an open link arrives after a drawn
-//! delay, in order as one stream delivers it, unless the plan turns reordering on. A link that is
-//! cut when a message would arrive loses it; one that is clogged holds it up, within the bounds of
-//! the sender's outbox; one that is reset loses what is on its way. Sessions stand for connections: each pair of
-//! processes shakes hands once before anything is delivered, and again when one of them or the
-//! link has changed. Who may speak is the product's own judgement; this file only remembers it.
+//! An open link delivers each message after a random delay, and in order unless the plan enables
+//! reordering. A link that is cut when a message is due loses it. A clogged link holds messages
+//! back, up to the limits of the sender's outbox, and a reset loses the messages in flight.
+//!
+//! Sessions model connections. Two processes perform a handshake before any delivery, and repeat it
+//! after either process restarts or the link is reset. The product decides whether to accept a
+//! peer, and this module only records the result.
 
 mod session;
 mod sift;
@@ -23,12 +24,12 @@ use quorate::types::{GroupId, MessageBody};
 use session::Sessions;
 use sift::{Class, OutboxBounds, Waiting};
 
-/// No message is held up longer by the heavy tail.
+/// Maximum delay that the `heavy-tail` fault gives a message.
 const HEAVY_US_MAX: u64 = 2 * SECOND;
-/// A copy that was kept for a new leader reaches it within this.
+/// Maximum time from a member's election until a copy that was held for it arrives.
 const TURN_US_MAX: u64 = 400 * MS;
 
-/// What holds a link up: everything sent over it waits until then, as far as there is room.
+/// A blockage of a link. Messages wait until `until_us`, as long as the outbox has space.
 #[derive(Clone, Copy, Debug)]
 struct Clog {
     until_us: u64,
@@ -38,24 +39,27 @@ struct Clog {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
-    /// The act that cut it, if any.
+    /// The fault that cut the link, if any.
     cut: Option<Fault>,
-    /// Groups whose messages it loses: bit by group.
+    /// Bitmask of the groups whose messages the link drops.
     groups_cut: u64,
     slow: bool,
     clogged: Option<Clog>,
-    /// Nothing on this link arrives before what was sent earlier.
+    /// Latest arrival time of any message sent so far. On an ordered link, no later message arrives
+    /// earlier.
     busy_until_us: u64,
-    /// The newest message's time, and its number among those of that time.
+    /// Send time of the latest message, and its sequence number among the messages sent at that
+    /// time.
     newest: Moment,
-    /// Counts the connections that were reset; what was sent on an earlier one is lost.
+    /// Number of the current connection. A reset increments it, and messages sent on an earlier
+    /// connection are lost.
     stream: u64,
-    /// What the newest reset was done by.
+    /// The fault that caused the latest reset.
     reset_by: Option<Fault>,
 }
 
 impl Link {
-    /// The fault that stands on it, if any.
+    /// Returns the fault that currently affects the link, if any.
     fn trouble(&self) -> Option<Fault> {
         self.cut
             .or(self.clogged.map(|clog| clog.why))
@@ -93,22 +97,23 @@ pub struct Net {
     faults_key: u64,
     classes_key: u64,
     fates: Fates,
-    /// Of this class one in so many is lost.
+    /// A message class and `n`, where one in `n` messages of the class is dropped.
     drop_class: Option<(Class, u64)>,
     outbox: OutboxBounds,
-    /// Ends of the chaos: links are then open, in order and without loss.
+    /// Whether a fault-free phase is in progress. Links are then open, ordered and lossless.
     calm: bool,
 }
 
-/// One copy of a message on its way.
+/// One copy of a message in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flight {
-    /// For a copy that waits until its receiver leads: so long after that, counted from now.
+    /// The arrival time. For a `turn-replay` copy, the offset from now is the delay after its
+    /// receiver becomes leader.
     pub arrives_us: u64,
-    /// The fault that made it, if it is a copy. A late one is delivered whatever became of the
-    /// connection it was sent on.
+    /// The fault that created this copy, or `None` for the original. A late copy is delivered even
+    /// after its connection has closed.
     pub copy: Option<Fault>,
-    /// The connection it travels on; see `Net::arrives`.
+    /// The connection that carries the message, which `Net::arrives` checks.
     pub stream: u64,
 }
 
@@ -168,7 +173,7 @@ impl Net {
     pub fn cut(&mut self, from: usize, to: usize, why: Fault) {
         self.link(from, to).cut = Some(why);
     }
-    /// Takes back a cut, if it was this fault's.
+    /// Restores a link, if the fault `why` cut it.
     pub fn mend(&mut self, from: usize, to: usize, why: Fault) {
         let link = self.link(from, to);
         if link.cut == Some(why) {
@@ -178,21 +183,22 @@ impl Net {
     pub fn cut_group(&mut self, from: usize, to: usize, group: GroupId) {
         self.link(from, to).groups_cut |= 1 << (group.0 % 64);
     }
-    /// What is sent over the link from now on waits until then.
+    /// Holds back messages on the link until `until_us`.
     pub fn clog(&mut self, now_us: u64, from: usize, to: usize, until_us: u64, why: Fault) {
         self.link(from, to).clog(now_us, until_us, why);
     }
     pub fn slow(&mut self, from: usize, to: usize) {
         self.link(from, to).slow = true;
     }
-    /// Opens every link; what the plan says about loss and order stays.
+    /// Restores every link. The plan's random loss and reordering continue.
     pub fn heal(&mut self) {
         for at in 0..self.links.len() {
             let link = &mut self.links[at];
             link.cut = None;
             link.groups_cut = 0;
             link.slow = false;
-            // What was held up is lost with its connection: waiting for it would hold up the rest.
+            // Drop held-back messages with their connection, because waiting for them would delay
+            // later ones.
             if let Some(clog) = link.clogged {
                 let (from, to) = (at / SLOTS_MAX, at % SLOTS_MAX);
                 self.reset(from, to, clog.why);
@@ -205,7 +211,8 @@ impl Net {
     pub fn is_calm(&self) -> bool {
         self.calm
     }
-    /// No loss, copies or disorder while calm; what was cut is healed.
+    /// Starts or ends a fault-free phase, without loss, duplication or reordering. Starting one
+    /// heals all links.
     pub fn set_calm(&mut self, calm: bool) {
         self.calm = calm;
         if calm {
@@ -215,27 +222,28 @@ impl Net {
     pub fn open(&self, from: usize, to: usize) -> bool {
         self.links[self.at(from, to)].cut.is_none()
     }
-    /// The fault that stands on a link, if any.
+    /// Returns the fault that currently affects the link, if any.
     pub fn trouble(&self, from: usize, to: usize) -> Option<Fault> {
         self.links[self.at(from, to)].trouble()
     }
     pub fn troubles(&self) -> impl Iterator<Item = (usize, usize, Fault)> + '_ {
-        // Asked after every step: straight through the links.
+        // This runs after every step, so it makes a single pass over the links.
         let troubled = |(at, link): (usize, &Link)| {
             link.trouble().map(|fault| (at / SLOTS_MAX, at % SLOTS_MAX, fault))
         };
         self.links.iter().enumerate().filter_map(troubled)
     }
-    /// A message's usual delay. A slow link is slow for everything.
+    /// Draws a message's normal delay. On a slow link, every message is slow.
     fn usual_us(&self, noise: &mut Prng, slow: bool) -> u64 {
         let delay = self.delay;
         // Two uniform draws multiplied: a cheap skewed distribution with the wanted mean.
         let skewed = noise.below(2 * delay.mean_us + 1) * (1 + noise.below(3)) / 2;
         let base = delay.min_us + skewed;
-        // The tail does not grow with a slow link, or it would keep a stream busy long after the
+        // Do not scale the tail on a slow link, or it would keep a stream busy long after the
         // healing.
         let heavy = if self.heavy_tail && !self.calm {
-            // Half take no longer, a quarter twice, an eighth four times as long, and so on.
+            // Half of the messages keep their delay, a quarter take twice as long, an eighth four
+            // times, and so on.
             (base << noise.next_u64().leading_zeros().min(9)).min(HEAVY_US_MAX)
         } else {
             0
@@ -243,8 +251,8 @@ impl Net {
         if slow { base * 20 + 50 * MS } else { base }.max(heavy)
     }
 
-    /// What becomes of one message, if not the usual: as a tape says, or drawn from the message's
-    /// own place.
+    /// Returns the faults that affect one message. They come from the tape, or are drawn from the
+    /// message's link and send time.
     fn fates_of(&mut self, from: usize, to: usize, at: Moment) -> Vec<Fate> {
         if self.calm {
             return Vec::new();
@@ -254,7 +262,7 @@ impl Net {
         }
         let mut rng = Prng::new(place(self.faults_key, from, to, at));
         let mut roll = |one_in: u64| {
-            // Drawn in any case, so that switching one fault off leaves the others in place.
+            // Always draw, so that disabling one fault does not shift the others.
             let draw = rng.next_u64();
             (one_in > 0 && draw.is_multiple_of(one_in)).then_some(draw / one_in.max(1))
         };
@@ -263,7 +271,7 @@ impl Net {
         fates.extend(roll(self.duplicate_one_in).map(|_| Fate::Duplicate));
         let replay = roll(self.replay_one_in);
         fates.extend(replay.map(|draw| Fate::Replay(10 * MS + draw % (8 * SECOND))));
-        // The tail does not grow with a slow link, or it would keep a stream busy long after the
+        // Do not scale the tail on a slow link, or it would keep a stream busy long after the
         // healing.
         let tail = roll(self.delay.tail_one_in);
         fates.extend(tail.map(|draw| Fate::Late(draw % self.delay.tail_us.max(1))));
@@ -275,7 +283,7 @@ impl Net {
         fates
     }
 
-    /// What was decided about messages, in their order.
+    /// Takes the recorded decisions about messages, in order.
     pub fn take_fates(&mut self) -> Vec<Decision> {
         match &mut self.fates {
             Fates::Drawn(Some(kept)) => std::mem::take(kept),
@@ -283,9 +291,9 @@ impl Net {
         }
     }
 
-    /// What of a frame is put on the link: nothing of a group that is cut, of a class that is
-    /// lost, or beyond the bounds of an outbox whose reader does not read. The flag says that an
-    /// outbox was full.
+    /// Filters a frame before it is sent. Drops the messages of a partitioned group, those of a
+    /// dropped class, and those that overflow the outbox of a clogged link. Returns the rest, and
+    /// whether the outbox was full.
     pub fn sift(
         &mut self,
         now_us: u64,
@@ -331,7 +339,7 @@ impl Net {
         (kept, full)
     }
 
-    /// The copies of one message that will try to arrive.
+    /// Sends a message, and returns the copies that are now in flight.
     pub fn send(
         &mut self,
         now_us: u64,
@@ -391,13 +399,14 @@ impl Net {
         out
     }
 
-    /// Whether links between the first `members` are cut or slow, in a few bits.
+    /// Returns bit flags for whether any link among the first `members` members is cut or slow.
     pub fn disturbed(&self, members: usize) -> u64 {
         let links = self.links.chunks(SLOTS_MAX).take(members).flat_map(|from| &from[..members]);
         links.fold(0, |bits, link| bits | u64::from(link.cut.is_some()) | u64::from(link.slow) << 2)
     }
 
-    /// Whether a message that was sent on `stream` and arrives now gets through.
+    /// Checks whether a message sent on `stream` can be delivered now. The error is the fault that
+    /// loses it.
     pub fn arrives(&self, from: usize, to: usize, stream: u64) -> Result<(), Fault> {
         let link = &self.links[self.at(from, to)];
         if let Some(why) = link.reset_by
@@ -409,8 +418,9 @@ impl Net {
     }
 }
 
-/// A stream never delivers a proposal twice, and the sender never sends it twice: its copy would
-/// be a second command. Everything else must bear being repeated.
+/// Returns whether the message may be duplicated. A proposal may not, since the copy would be a
+/// second command, and neither a stream nor the sender ever repeats one. Everything else must be
+/// idempotent.
 fn is_repeatable(message: &NodeMessage) -> bool {
     match message {
         NodeMessage::Raft(messages) => {
@@ -421,7 +431,7 @@ fn is_repeatable(message: &NodeMessage) -> bool {
     }
 }
 
-/// What only somebody who leads, or is about to, makes anything of.
+/// Returns whether the frame has a message that only a leader or candidate acts on.
 fn is_for_leaders(message: &NodeMessage) -> bool {
     let NodeMessage::Raft(messages) = message else { return false };
     messages.iter().any(|message| {
@@ -436,7 +446,7 @@ fn is_for_leaders(message: &NodeMessage) -> bool {
     })
 }
 
-/// The number that one message's decisions are drawn from.
+/// Returns the seed for the random decisions about one message.
 fn place(key: u64, from: usize, to: usize, (at_us, nth): Moment) -> u64 {
     let link = (from * 64 + to) as u64;
     seed::at(seed::at(key, at_us), link << 32 | u64::from(nth))

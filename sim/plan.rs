@@ -1,9 +1,10 @@
-//! What one seed does: cluster, limits, workload and faults, all drawn before the first event.
+//! The plan of a run: its cluster, limits, workload and faults, all drawn from the seed before the
+//! first event.
 //!
-//! Swarm testing: each operation is switched fully off in about half of the seeds, faults come in
-//! numbers from none to many (`swarm.rs`), and limits are drawn from tiny to roomy, because rare
-//! states hide after the average mix. Every purpose has its own stream, so that taking one
-//! decision away does not shift the others.
+//! This is swarm testing. Each operation is disabled in about half of the seeds, the number of
+//! faults ranges from none to many (`swarm`), and limits range from tiny to generous, because an
+//! average mix rarely reaches unusual states. Each purpose has its own random stream, so that
+//! removing one decision does not shift the others.
 
 use crate::callers::AuthPlan;
 use crate::faults::Fault;
@@ -41,18 +42,18 @@ pub enum OpKind {
     LeaseKeepAlive,
     LeasePut,
     LeaseTtl,
-    /// LeaseLeases, with every lease's keys.
+    /// LeaseLeases, along with the keys of every lease.
     Leases,
     Alarm,
-    /// The next step of a program over several calls.
+    /// The next step of a client program that spans several calls.
     Program,
     /// A change of users and roles.
     Users,
 }
 }
 
-/// What is asked about leases and with them, and how often where the rights to their keys are to be
-/// found out: keys on leases are soon written by others, and are on none any more.
+/// Weights of the lease operations in seeds that test permissions on leased keys. They are high
+/// because other writes soon detach a key from its lease.
 const LEASE_OPS: [(OpKind, u64); 6] = [
     (OpKind::LeaseGrant, 2),
     (OpKind::LeaseRevoke, 4),
@@ -69,18 +70,18 @@ field_of!(OpKind, OpKind::ALL);
 pub struct Delay {
     pub min_us: u64,
     pub mean_us: u64,
-    /// One message in this many takes the tail's time; 0 for never.
+    /// One message in this many is delayed by up to `tail_us` more. 0 means never.
     pub tail_one_in: u64,
     pub tail_us: u64,
 }
 
-/// The plan, and its fields by name: each can be stated on a tape.
+/// Defines `Plan` with access to its fields by name, so that a tape can set each field.
 macro_rules! plan {
     ($(#[$meta:meta])* pub struct Plan { $($(#[$about:meta])* pub $field:ident: $type:ty,)* }) => {
         $(#[$meta])*
         pub struct Plan { $($(#[$about])* pub $field: $type,)* }
         impl Plan {
-            /// Every field as a tape states it.
+            /// Returns every field as a decision for a tape.
             pub fn decisions(&self) -> Vec<Decision> {
                 vec![$(Decision::Plan {
                     field: stringify!($field).to_owned(),
@@ -103,7 +104,7 @@ plan! {
 pub struct Plan {
     /// The seed's number.
     pub seed: u64,
-    /// Its whole name: streams are drawn from this (`Plan::stream`).
+    /// The full seed, from which `Plan::stream` derives the random streams.
     pub name: Seed,
     pub members: usize,
     pub groups: u64,
@@ -111,7 +112,8 @@ pub struct Plan {
     pub tick_us: u64,
     pub election_ticks: u32,
     pub pre_vote: bool,
-    /// Mostly so few that groups rest between two calls.
+    /// Idle ticks before a group quiesces. Usually few enough that groups quiesce between two
+    /// calls.
     pub rest_ticks: u32,
     pub woken_per_tick: usize,
     pub segment_bytes: u64,
@@ -128,7 +130,8 @@ pub struct Plan {
     pub sync_us: u64,
     pub write_us: u64,
     pub apply_us: u64,
-    /// How long the core gathers before its turn ends; 0 ends it with every action.
+    /// How long the core collects actions before it ends an iteration. With 0, each action ends
+    /// one.
     pub turn_us: u64,
     // Workload.
     pub clients: usize,
@@ -136,22 +139,22 @@ pub struct Plan {
     pub timeout_us: u64,
     pub hot_keys: u64,
     pub cold_keys: u64,
-    /// What all keys have in common besides their first letters. Long keys make wide pages: trees
-    /// then have three levels and more.
+    /// Length of the filler that all keys share after their prefix. Long keys reduce the fan-out,
+    /// so that trees grow to three or more levels.
     pub key_stem_bytes: usize,
     pub ops: BTreeMap<OpKind, u64>,
-    /// Clients besides that keep short leases, and leave it late.
+    /// Number of additional clients that hold short leases and renew them at the last moment.
     pub lease_keepers: u64,
-    /// Calls that one client has open at a time.
+    /// Maximum number of concurrent calls per client.
     pub pipeline: usize,
-    /// What a client asks of one group it asks of every other as well: logs of equal length that
-    /// hold different things.
+    /// Whether a client repeats each call in every group, which produces logs of equal length with
+    /// different contents.
     pub in_step: bool,
-    /// 0 is unlimited.
+    /// The storage quota. 0 means unlimited.
     pub quota_bytes: u64,
     pub watch: WatchPlan,
     pub auth: AuthPlan,
-    // Chaos.
+    // Faults.
     pub delay: Delay,
     pub chaos_us: u64,
     pub faults: BTreeMap<Fault, bool>,
@@ -165,13 +168,14 @@ fn pick<T: Copy>(rng: &mut Prng, from: &[T]) -> T {
     from[rng.below(from.len() as u64) as usize]
 }
 
-/// The stem is in the middle: ranges over all hot or all cold keys are named without it.
+/// Builds a key. The stem comes after the prefix, so that a range over all hot or all cold keys
+/// does not need it.
 pub fn key(stem_bytes: usize, hot: bool, number: u64) -> Bytes {
     let stem = "k".repeat(stem_bytes);
     Bytes::from(if hot { format!("hot/{stem}{number}") } else { format!("cold/{stem}{number:03}") })
 }
 
-/// Reads all keys.
+/// Returns a request that reads all keys.
 pub fn everything() -> RangeRequest {
     RangeRequest { range: KeyRange::new(vec![0], vec![0]), ..RangeRequest::default() }
 }
@@ -201,7 +205,7 @@ impl Plan {
                 _ => 3,
             };
             let on = kind == OpKind::Put || kind == OpKind::Get || load.chance(1, 2);
-            // A raised alarm stops most of the rest: few seeds have them.
+            // A raised alarm blocks most other operations, so few seeds raise alarms.
             let on = on && (kind != OpKind::Alarm || load.chance(1, 3));
             ops.insert(kind, if on { weight } else { 0 });
         }
@@ -209,12 +213,13 @@ impl Plan {
         let mut plan = Plan {
             seed: seed.number,
             name: seed.clone(),
-            // Three and five as in production, and what is at the edges of the arithmetic.
+            // Mostly three or five members, as in production, plus the edge cases of quorum
+            // arithmetic.
             members: pick(&mut size, &[3, 3, 3, 3, 3, 3, 3, 5, 5, 5, 1, 2, 4, 7]),
             groups: size.between(1, 4),
             tick_us,
             election_ticks: 10,
-            // Without it more elections are decided by the vote itself.
+            // Without pre-vote, more elections are decided by the real vote.
             pre_vote: limits.chance(2, 3),
             rest_ticks: pick(&mut seed.stream("plan-rest"), &[0, 1, 2, 5]),
             woken_per_tick: pick(&mut seed.stream("plan-wake"), &[1, 512]),
@@ -256,12 +261,13 @@ impl Plan {
             fault_gap_us: tick_us * swarm.gap_ticks,
         };
         swarm.theme.shape(seed, &mut plan);
-        // A restored cluster has the alarms of the old one: it could not show that it serves.
+        // A restored cluster inherits the old cluster's alarms, which would keep it from showing
+        // that it serves.
         if plan.on(Fault::Restored) {
             plan.quota_bytes = 0;
             plan.ops.insert(OpKind::Alarm, 0);
         }
-        // Where users count somebody changes them.
+        // With auth enabled, clients also change users and roles.
         if plan.auth.on {
             plan.ops.insert(OpKind::Users, plan.auth.changes);
             if plan.auth.edges {
@@ -279,8 +285,8 @@ impl Plan {
         plan
     }
 
-    /// The plan of a tape: what it states, and for the rest (a field that is newer than the tape)
-    /// what the seed draws.
+    /// Builds the plan of a tape. Fields that the tape lacks, because they are newer than it, are
+    /// drawn from the seed.
     pub fn from_fields<'t>(
         fields: impl Iterator<Item = (&'t str, &'t str)> + Clone,
     ) -> Result<Plan, String> {
@@ -294,29 +300,30 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The key of a number among the hot or the cold ones.
+    /// Returns the hot or cold key with this number.
     pub fn key(&self, hot: bool, number: u64) -> Bytes {
         key(self.key_stem_bytes, hot, number)
     }
 
-    /// The generator of one purpose.
+    /// Returns the random stream for `purpose`.
     pub fn stream(&self, purpose: &str) -> Prng {
         self.name.stream(purpose)
     }
-    /// How much a store's file may be longer than it needs to be before it is shortened: nearly
-    /// always more than a seed writes.
+    /// Returns the unused space that a store file may have before it is shrunk. This is usually
+    /// more than a run writes.
     pub fn slack_bytes(&self) -> u64 {
         pick(&mut self.stream("slack"), &[64 << 20, 64 << 20, 16 << 10, 128 << 10])
     }
-    /// After how long an unused keyspace leaves the memory.
+    /// Returns how long a keyspace must be unused before it is evicted.
     pub fn fold_ms(&self) -> u64 {
         pick(&mut self.stream("folds"), &[20, 50, 200, 5_000])
     }
-    /// What overwritten keys may take while they wait: next to nothing, a few pages, or more than any seed needs.
+    /// Returns the size of the buffer for overwritten keys: minimal, a few pages, or more than any
+    /// run needs.
     pub fn buffer_bytes(&self) -> u64 {
         pick(&mut self.stream("buffer"), &[0, 0, 8 << 10, 32 << 20])
     }
-    /// How much the applier does at once, and when it saves by itself.
+    /// Returns the apply worker's batch sizes and checkpoint triggers.
     pub fn state_bounds(&self) -> StateBounds {
         let draws = &mut self.stream("state-bounds");
         // A member that refuses writes sees that its disk has room again only in its idle step.
@@ -329,7 +336,8 @@ impl Plan {
             turn_entries: pick(draws, &[1, 3, 64]),
         }
     }
-    /// For how long at a time clients leave a further group alone during the chaos, if they do.
+    /// Returns how long clients leave a non-root group idle at a time during the fault phase, if
+    /// they do.
     pub fn lull_us(&self) -> Option<u64> {
         pick(&mut self.stream("lulls"), &[None, None, Some(1), Some(4)])
             .map(|n| n * self.election_us())
@@ -337,7 +345,8 @@ impl Plan {
     pub fn election_us(&self) -> u64 {
         self.tick_us * u64::from(self.election_ticks)
     }
-    /// How long a deleted keyspace can be called back: nobody does, but it may end late.
+    /// Returns how long a deleted keyspace can be undeleted. The simulator never undeletes one, but
+    /// the period delays its destruction.
     pub fn deleted_grace_us(&self) -> u64 {
         self.seed % 3 * self.election_us()
     }
@@ -345,7 +354,7 @@ impl Plan {
         self.faults.get(&fault).copied().unwrap_or(false)
     }
 
-    /// How much faster or slower than true time a member's clock may go, in millionths.
+    /// Returns the maximum drift of a member's clock, in parts per million.
     pub fn drift_ppm(&self) -> u64 {
         if self.on(Fault::ClockDriftWide) {
             50_000
@@ -356,7 +365,7 @@ impl Plan {
         }
     }
 
-    /// One line for a failure's report.
+    /// Returns a one-line summary for a failure report.
     pub fn summary(&self) -> String {
         let faults: Vec<&str> = self.faults.iter().filter(|f| *f.1).map(|f| f.0.name()).collect();
         format!(

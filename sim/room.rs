@@ -1,9 +1,10 @@
-//! The quota as a limit that is met, and left again.
+//! Checks that members respect the quota and recover after reaching it.
 //!
-//! While a seed goes on, what a member's trees hold keeps to the quota, and only what adds something
-//! is refused for it (`history::answers`). At its end, when all is calm, everything is deleted and
-//! compacted and the members are defragmented: then the alarms must end by themselves and writes
-//! must pass. Seeds with full disks first do the same on disks that another program has filled.
+//! During a run, each member's trees must stay within the quota, and only requests that add data
+//! may be refused for it (`history::answers`). In the final fault-free phase, all keys are deleted
+//! and compacted and the members are defragmented. The alarms must then clear by themselves, and
+//! writes must succeed. Seeds with the `no-space` fault first run a similar check on disks that
+//! another program has filled.
 
 use crate::faults::Fault;
 use crate::history::Call;
@@ -19,7 +20,7 @@ use quorate::types::command::{
 };
 use quorate::types::{Command, GroupId, KeyRange};
 
-/// What stands in the trees of an empty group, and what the store itself needs.
+/// Size of an empty group's trees, plus the store's own overhead.
 const EMPTY_BYTES: u64 = 12 * 4096;
 
 impl World {
@@ -32,11 +33,13 @@ impl World {
         self.tell_after(1, m, Action::Defragment { token: Token(0) });
     }
 
-    /// Whether the member holds no more than the quota and what others may have sent on its way when
-    /// they had room: each counts its own, and knows nothing of the others' until it is applied.
-    /// What makes room writes first: a deletion of every key leaves a tombstone for each.
-    /// Where everybody stands still for long, requests run out of time and stay in the logs: nobody
-    /// counts those any more, so nothing is promised there.
+    /// Checks that the member holds no more than the quota plus two allowances. Each member may
+    /// admit writes up to the quota, since it does not see the others' writes until they are
+    /// applied. And freeing space first uses some, since a deletion leaves a tombstone for each
+    /// key.
+    ///
+    /// Seeds with `freeze-all` are exempt: requests time out but stay in the logs, and no member
+    /// counts them any more.
     pub fn keeps_to_quota(&mut self, m: usize) -> Checked {
         let plan = &self.plan;
         if plan.quota_bytes == 0 || plan.on(Fault::FreezeAll) {
@@ -58,8 +61,9 @@ impl World {
         Ok(())
     }
 
-    /// One disk is filled, then all. Puts, a deletion of everything and a compaction may be refused, but end no
-    /// member (`stop_for_space`). Once there is room again, the alarms end and puts are accepted.
+    /// Fills one disk, then all disks. Puts, a deletion of all keys and a compaction may be
+    /// refused, but must not stop a member (`stop_for_space`). Once space is free again, the alarms
+    /// must clear and puts must succeed.
     fn survives_full_disks(&mut self) -> Checked {
         let is_corrupt = self.judges.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt);
         if !self.plan.on(Fault::NoSpace) || self.plan.auth.on || is_corrupt {
@@ -80,7 +84,7 @@ impl World {
         self.delete_everything(group)?;
         self.run_until(until_us + 2 * SECOND)?;
         self.settle()?;
-        // A quota may still be met.
+        // With a quota, the store may still be at its limit.
         if self.plan.quota_bytes == 0 {
             self.alarms_end(group, bound_us)?;
             self.lets_in(group, bound_us)?;
@@ -98,10 +102,11 @@ impl World {
         self.ask_patiently(group, Command::Compact(CompactRequest { revision, physical: true }))
     }
 
-    /// What an operator does about a quota that is met, and what must come of it.
+    /// Frees space as an operator would after reaching the quota, and checks that the cluster
+    /// accepts writes again.
     pub fn make_room(&mut self) -> Checked {
         self.survives_full_disks()?;
-        // Where users count not everybody may delete everything.
+        // With auth enabled, the client may not be allowed to delete all keys.
         if self.plan.quota_bytes == 0 || self.plan.auth.on {
             return Ok(());
         }
@@ -117,7 +122,7 @@ impl World {
         }
         let bound_us = self.bound_us();
         if !self.run_to(self.now_us + bound_us, World::is_roomy)? {
-            // The groups themselves need more than that.
+            // Even the empty groups use too much of the quota.
             return Ok(());
         }
         for group in groups {
@@ -127,20 +132,20 @@ impl World {
         self.settle()
     }
 
-    /// What each member that runs holds against its quota.
+    /// Returns the bytes that count against the quota on each running member.
     fn held_bytes(&self) -> impl Iterator<Item = u64> {
         let live = self.slots.iter().filter_map(|slot| slot.live.as_ref());
         live.map(|live| live.applier().pressure().in_use_bytes)
     }
 
-    /// Whether all of them have a quarter of it free.
+    /// Returns whether every running member has more than a quarter of its quota free.
     fn is_roomy(&self) -> bool {
         let quota = self.plan.quota_bytes;
         self.held_bytes().max().is_some_and(|held| quota == 0 || held < quota / 4 * 3)
     }
 
-    /// The alarms of members end; one of somebody who is no member, or whose member is gone, is for
-    /// an operator.
+    /// Checks that the members' NOSPACE alarms clear by themselves. An operator must clear the
+    /// alarm of a member that is unknown or gone.
     pub fn alarms_end(&mut self, group: GroupId, bound_us: u64) -> Checked {
         let members = self.chaos.roster.root.members.clone();
         let done = |w: &World| {
@@ -153,7 +158,7 @@ impl World {
                 *kind == AlarmKind::NoSpace && members.contains_key(id) && lives(*id)
             })
         };
-        // What was put into the groups before this one may have taken the room again.
+        // Writes to the groups checked earlier may have used up the space again.
         ensure!(
             self.run_to(self.now_us + bound_us + 10 * SECOND, done)? || !self.is_roomy(),
             "alarm-stays",
@@ -165,7 +170,7 @@ impl World {
         Ok(())
     }
 
-    /// A put is taken, unless an alarm is left.
+    /// Checks that the group accepts a put, unless an alarm remains.
     pub fn lets_in(&mut self, group: GroupId, bound_us: u64) -> Checked {
         if !self.judges.history.model(group).alarms().is_empty() {
             return Ok(());
@@ -179,7 +184,7 @@ impl World {
             let model = w.judges.history.model(group);
             model.range_at(&range, model.revision()).kvs.iter().any(|kv| kv.value == value)
         };
-        // It may still come to its end by what was asked before.
+        // An earlier request may still destroy the group.
         while !there(self) && self.groups().contains(&group) && self.now_us < end {
             self.ask_patiently(group, Command::Put(put.clone()))?;
             self.run_until(self.now_us + self.plan.tick_us)?;
@@ -192,7 +197,7 @@ impl World {
         Ok(())
     }
 
-    /// Asks as the first client and waits for the answer, whatever it is.
+    /// Sends `command` as the first client, and waits for any response or the timeout.
     fn ask_patiently(&mut self, group: GroupId, command: Command) -> Checked {
         let patience_us = self.plan.timeout_us;
         let call = self.start_patient_call(0, group, Call::Write(command), patience_us);

@@ -1,21 +1,22 @@
-//! Every rule that a run can break, by its id, and how each is known to be awake.
+//! The list of all invariants, and the support for their self-tests.
 //!
-//! The list is the only place where an id is born: `ensure!` and `broken!` take no other (a typo
-//! does not compile), `cargo test --features sim --test sim -- tables` prints it, and the self checks
-//! fail with the ids of rules that nothing has been seen to break. A rule is controlled by
-//! a spoilt observation that is fed to its checker (`control::control`), which has to notice it,
-//! to be silent about the same observation unspoilt, and to be silent when it is switched off; or,
-//! where only a whole run can break it, by the canary run that the list names.
+//! Invariant IDs are defined only here. `ensure!` and `broken!` do not compile with any other ID,
+//! and `cargo test --features sim --test sim -- tables` prints the list. The self-tests fail if any
+//! invariant was never seen to be violated.
+//!
+//! A self-test (`control::control`) feeds a checker a corrupted observation. The checker must
+//! report it, must accept the uncorrupted observation, and must stay silent when the invariant is
+//! disabled. An invariant that only a whole run can violate names a canary run instead.
 
 use crate::safety::{Checked, Violation};
 use std::cell::Cell;
 
-/// How a rule is known to be awake.
+/// How an invariant's checker is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// An observation is fed to the checker by hand.
+    /// A constructed observation is fed to the checker.
     Fed,
-    /// A run that is spoilt on purpose: a name in `run::controls::CANARIES`.
+    /// A deliberately broken run, by its name in `run::controls::CANARIES`.
     Canary(&'static str),
 }
 
@@ -70,7 +71,7 @@ rules! {
     "storage-error": "no operation fails that was not meant to",
     "damage-unnamed": "who stops for damage names a file of its own",
     "unbounded": "memory, queues, files and the log keep within their bounds",
-    // Answers, with the log as witness.
+    // Responses, checked against the committed log.
     "wrong-reply": "a write's answer is the model's at its place in the log",
     "wrong-verdict": "a write that the state machine refused is in the log with that verdict",
     "wrong-command": "the command in the log is the one that was sent",
@@ -144,7 +145,7 @@ rules! {
     "watch-future": "no server tells of a revision that is not committed",
     "watch-gap": "a server's progress leaves nothing out",
     "watch-events": "a server tells exactly the events of the log",
-    // Replicas, compared.
+    // Comparisons between replicas.
     "replica-content": "a replica has exactly the model's content",
     "replica-leases": "a replica has exactly the model's leases",
     "hash-kv": "one revision of one history has one HashKV",
@@ -196,7 +197,7 @@ rules! {
     "determinism": "one seed, one history",
 }
 
-/// Whether there is such a rule; for the compiler to ask.
+/// Returns whether `id` names an invariant. It is evaluated at compile time.
 pub const fn is_listed(id: &str) -> bool {
     let mut at = 0;
     while at < ALL.len() {
@@ -222,7 +223,7 @@ const fn equal(a: &[u8], b: &[u8]) -> bool {
     true
 }
 
-/// A rule's id. One that is not in the list does not compile.
+/// Evaluates to an invariant's ID, and fails to compile if the ID is not listed.
 macro_rules! rule {
     ($id:literal) => {{
         const _: () = assert!($crate::rules::is_listed($id), concat!("not in sim/rules.rs: ", $id));
@@ -231,7 +232,8 @@ macro_rules! rule {
 }
 pub(crate) use rule;
 
-/// Goes on only if it holds, or if the rule is switched off.
+/// Returns a violation from the enclosing function, unless the condition holds or the invariant is
+/// disabled.
 macro_rules! ensure {
     ($cond:expr, $rule:literal, $($arg:tt)+) => {
         if !$cond && !$crate::rules::is_blind($rule) {
@@ -242,7 +244,8 @@ macro_rules! ensure {
 }
 pub(crate) use ensure;
 
-/// What to return where a rule is broken. With the rule switched off: a result of no meaning.
+/// Evaluates to a violation of the invariant, or to `Ok` with a default value if the invariant is
+/// disabled.
 macro_rules! broken {
     ($rule:literal, $detail:expr $(,)?) => {
         $crate::rules::report($crate::rules::rule!($rule), || $detail.into())
@@ -262,13 +265,14 @@ thread_local! {
     static SPOILT: Cell<&'static str> = const { Cell::new("") };
 }
 
-/// Whether this rule is switched off on this thread: asked only when it is about to be violated.
+/// Returns whether the invariant is disabled on this thread. It is called only when a violation is
+/// about to be reported.
 pub fn is_blind(rule: &'static str) -> bool {
     BLIND.get() == rule
 }
 
-/// Runs a negative control with one rule switched off: what was spoilt must then pass that rule,
-/// or it was not the rule that had noticed it.
+/// Runs a self-test with one invariant disabled. The corrupted observation must then pass that
+/// invariant, which proves that this invariant had detected it.
 pub fn blinded<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     let before = BLIND.replace(rule);
     let result = run();
@@ -276,12 +280,13 @@ pub fn blinded<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Whether what this rule looks at is to be spoilt, on this thread: asked where an observation of
-/// a whole world is made that no control can make by hand.
+/// Returns whether a self-test on this thread wants this invariant's observation corrupted. It is
+/// called where the observation comes from a whole run and cannot be constructed directly.
 pub fn is_spoilt(rule: &'static str) -> bool {
     SPOILT.get() == rule
 }
 
+/// Calls `run` with `is_spoilt` returning true for this invariant.
 pub fn spoilt<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     let before = SPOILT.replace(rule);
     let result = run();
@@ -290,7 +295,7 @@ pub fn spoilt<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
 }
 
 pub mod control {
-    //! What the controls of the referees share.
+    //! Helpers for the checkers' self-tests.
 
     use super::*;
     use crate::run::lock;
@@ -299,8 +304,9 @@ pub mod control {
 
     static NOTICED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
-    /// `feed` makes an observation, spoilt or not. Spoilt it breaks this rule and no other before
-    /// it; not spoilt it breaks none; and with the rule switched off nothing speaks for it.
+    /// Tests one checker. `feed(false)` must pass, and `feed(true)`, which corrupts the
+    /// observation, must violate `rule` first. With `rule` disabled, `feed(true)` must not report
+    /// it.
     pub fn control(rule: &'static str, feed: impl Fn(bool) -> Checked) {
         if let Err(other) = feed(false) {
             panic!("[{rule}] a good observation is taken for bad: {other:?}");
@@ -308,7 +314,8 @@ pub mod control {
         caught(rule, || feed(true));
     }
 
-    /// The half of it: spoilt, and spoilt with the rule switched off.
+    /// Runs the negative half of a self-test: `feed` must violate `rule`, except when `rule` is
+    /// disabled.
     pub fn caught(rule: &'static str, feed: impl Fn() -> Checked) {
         match feed() {
             Ok(()) => panic!("[{rule}] is broken and nobody notices"),
@@ -321,7 +328,7 @@ pub mod control {
         lock(&NOTICED).insert(rule);
     }
 
-    /// Rules of the list that nothing was seen to break.
+    /// Returns the invariants that no self-test has violated.
     pub fn never_noticed() -> Vec<&'static str> {
         let noticed = lock(&NOTICED);
         let asleep = |rule: &&Rule| !noticed.contains(rule.id);

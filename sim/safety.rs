@@ -1,9 +1,9 @@
-//! What Raft promises, checked from outside at every step.
+//! Checks Raft's safety properties from outside, at every step.
 //!
-//! Election safety, log matching, state machine safety, leader completeness, committed entries on
-//! a quorum of disks, monotone terms and commits, equal state at equal positions, and the rule
-//! that no promise leaves a member before the bytes after it are synced. All of it is judged from
-//! what members write, send, apply and say, never from their own opinion of being right.
+//! These are election safety, log matching, state machine safety, leader completeness, committed
+//! entries on a quorum of disks, monotonic terms and commit indexes, equal states at equal indexes,
+//! and that no vote or acknowledgement is sent before it is synced. The checks use only what
+//! members write, send, apply and report, and never trust a member's own checks.
 
 mod control;
 
@@ -23,7 +23,7 @@ use quorate::types::{
 use quorate::wal::Record;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A broken promise: which rule, and what happened.
+/// A violated invariant, with a description of what happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub rule: &'static str,
@@ -43,7 +43,7 @@ pub fn entry_hash(entry: &Entry) -> u64 {
     hash_bytes(&entry.data).rotate_left(7) ^ entry.term.0.wrapping_mul(0x9e37_79b9) ^ kind
 }
 
-/// One member's log of one group as its disk holds it, or would.
+/// The hard state and entry terms of one group's Raft log on one member's disk.
 #[derive(Clone, Debug, Default)]
 pub struct LogShape {
     pub hard: HardState,
@@ -59,7 +59,7 @@ impl LogShape {
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.start.0 { Some(self.start.1) } else { self.terms.get(&index).copied() }
     }
-    /// Whether the entry is held, or was before it was trimmed.
+    /// Returns whether the log contains the entry, or has already been trimmed past its index.
     fn holds(&self, index: LogIndex, term: Term) -> bool {
         index <= self.start.0 || self.terms.get(&index) == Some(&term)
     }
@@ -114,7 +114,7 @@ struct Seen {
     conf: ConfState,
 }
 
-/// What a replica says of itself.
+/// The Raft status that a replica reports.
 #[derive(Clone, Debug, Default)]
 pub struct Said {
     pub term: Term,
@@ -134,12 +134,12 @@ pub struct Safety {
     entries: BTreeMap<GroupId, BTreeMap<(LogIndex, Term), u64>>,
     states: BTreeMap<GroupId, BTreeMap<LogIndex, (u64, NodeId)>>,
     seen: Map<(NodeId, GroupId), Seen>,
-    /// What each member's disk holds for sure, by what it has synced.
+    /// The logs that each member has synced.
     durable: BTreeMap<NodeId, BTreeMap<GroupId, LogShape>>,
-    /// Groups that are destroyed: whoever knows has given their logs up, and whoever does not know
-    /// yet may still count on what those once held.
+    /// Destroyed groups. Members that know of the destruction have dropped their logs, while the
+    /// others may still rely on what those logs held.
     destroyed: BTreeSet<GroupId>,
-    /// What each member has written since its newest sync.
+    /// The records that each member has written since its last sync.
     unsynced: BTreeMap<NodeId, Vec<Record>>,
     pub changes: Changes,
     pub votes: Votes,
@@ -152,13 +152,13 @@ impl Safety {
         Safety { confs: Confs::new(groups, founders), committed, ..Safety::default() }
     }
 
-    /// A group is born with these voters.
+    /// Registers a new group with these voters.
     pub fn found(&mut self, group: GroupId, voters: Vec<NodeId>) {
         self.confs.begin(group, BOOT_INDEX, voters);
         self.committed.insert(group, CommittedLog::born());
     }
 
-    /// A group is no more.
+    /// Records that a group was destroyed.
     pub fn on_destroyed(&mut self, group: GroupId) {
         self.destroyed.insert(group);
     }
@@ -167,19 +167,19 @@ impl Safety {
         self.committed.get(&group).map_or(LogIndex::ZERO, CommittedLog::last)
     }
 
-    /// What a member's disk holds of a group's log for sure, for the picture.
+    /// Returns the terms of a member's synced log of a group, for the timeline.
     pub fn log_on_disk(&self, node: NodeId, group: GroupId) -> LogTerms {
         self.durable.get(&node).and_then(|m| m.get(&group)).map_or_else(LogTerms::default, |log| {
             LogTerms::of(log.start.0, log.terms.iter().map(|(i, t)| (*i, *t)))
         })
     }
-    /// What anybody has applied, for the picture.
+    /// Returns the terms of a group's committed log, for the timeline.
     pub fn log_committed(&self, group: GroupId) -> LogTerms {
         let log = self.committed.get(&group);
         LogTerms::of(LogIndex::ZERO, log.into_iter().flat_map(CommittedLog::terms))
     }
 
-    /// After every step of a member.
+    /// Checks a replica's status after each step of its member.
     pub fn on_status(
         &mut self,
         process: u64,
@@ -207,7 +207,7 @@ impl Safety {
                 seen.applied
             );
         }
-        // Who has no state yet has no configuration either.
+        // A replica that has not received its first snapshot has no configuration.
         let folded = self.confs.at(group, said.applied).filter(|_| !said.conf.voters.is_empty());
         ensure!(
             folded.is_none_or(|folded| *folded == said.conf),
@@ -217,7 +217,7 @@ impl Safety {
             said.conf,
             folded
         );
-        // A leader commits by counting, under the configuration in force there.
+        // A leader commits an entry by counting replicas in its current configuration.
         let reigned = seen.process == process && seen.leads && seen.term == said.term;
         let lives = !self.destroyed.contains(&group);
         if said.is_leader && reigned && said.commit > seen.commit && said.conf == seen.conf && lives
@@ -256,8 +256,8 @@ impl Safety {
             if known.is_none() {
                 self.leaders.insert((group, said.term), node);
                 self.elections += 1;
-                // Elected under what it acts on now, or acted on before a change that it has
-                // learned of since.
+                // The leader was elected either in its current configuration, or in the previous
+                // one if it has learned of a change since.
                 let durable = &self.durable;
                 let voted = |id: NodeId| {
                     let log = durable.get(&id).and_then(|m| m.get(&group));
@@ -293,7 +293,7 @@ impl Safety {
         Ok(())
     }
 
-    /// Entries on their way to a member's disk.
+    /// Checks entries that a member is about to write to its WAL.
     pub fn on_append(&mut self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
         let committed = self.committed_index(group);
         let known = self.entries.entry(group).or_default();
@@ -324,8 +324,8 @@ impl Safety {
         Ok(())
     }
 
-    /// Entries that a member in `term` hands to its state machine. Returns those that nobody had
-    /// applied before.
+    /// Checks entries that a member in `term` passes to its state machine. Returns the entries that
+    /// no member had applied before.
     pub fn on_apply<'e>(
         &mut self,
         node: NodeId,
@@ -336,7 +336,8 @@ impl Safety {
         let mut fresh = Vec::new();
         let own = self.durable.get(&node).and_then(|m| m.get(&group));
         for entry in entries {
-            // A checkpoint may cover it from now on, and must never be ahead of the own log.
+            // A checkpoint may include the entry from now on, and must never be ahead of the
+            // member's own WAL.
             ensure!(
                 own.is_some_and(|l| l.holds(entry.index, entry.term)),
                 "applied-is-durable-here",
@@ -367,7 +368,7 @@ impl Safety {
         Ok(fresh)
     }
 
-    /// The hash of a replica's state after it has applied `index`.
+    /// Checks that all replicas have the same state hash after applying `index`.
     pub fn on_state(
         &mut self,
         node: NodeId,
@@ -385,11 +386,12 @@ impl Safety {
         Ok(())
     }
 
-    /// A batch is about to be written: from here on a crash may leave any of it, or nothing.
+    /// Records a batch that is about to be written. From now on, a crash may preserve any part of
+    /// it.
     pub fn on_write(&mut self, node: NodeId, records: &[Record]) {
         self.unsynced.entry(node).or_default().extend_from_slice(records);
         for record in records {
-            // If the group comes back to the member, that is another replica.
+            // If the group returns to this member, it is a new replica.
             if let Record::DropGroup { group } = record {
                 self.seen.remove(&(node, *group));
             }
@@ -400,7 +402,7 @@ impl Safety {
         self.durable.get(&node).is_some_and(|logs| logs.contains_key(&group))
     }
 
-    /// A sync has returned: all that was written before it is durable.
+    /// Records a completed sync, which makes all of the member's earlier writes durable.
     pub fn on_synced(&mut self, node: NodeId) {
         let disk = self.durable.entry(node).or_default();
         for record in self.unsynced.remove(&node).into_iter().flatten() {
@@ -408,13 +410,13 @@ impl Safety {
         }
     }
 
-    /// What the disk held stays on the record: entries were committed with its help. The member
-    /// itself is never heard again.
+    /// Records that a member's disk was wiped. Its synced logs stay on record, because they counted
+    /// toward commits. No peer accepts the member again.
     pub fn on_wiped(&mut self, node: NodeId) {
         self.unsynced.remove(&node);
     }
 
-    /// After a restart: the log that was found holds everything that had been synced.
+    /// Checks that the logs recovered at a restart contain everything that had been synced.
     pub fn on_recovered(&mut self, node: NodeId, found: BTreeMap<GroupId, LogShape>) -> Checked {
         let mut intended = self.durable.get(&node).cloned().unwrap_or_default();
         for record in self.unsynced.remove(&node).into_iter().flatten() {
@@ -423,7 +425,7 @@ impl Safety {
         for (group, had) in self.durable.get(&node).into_iter().flatten() {
             let Some(has) = found.get(group) else {
                 ensure!(
-                    // A log that was dropped may be gone before the sync.
+                    // A dropped log may disappear even if the drop was not synced.
                     !intended.contains_key(group)
                         || had.hard.term == Term::ZERO && had.last() == LogIndex::ZERO,
                     "durable-after-restart",
@@ -442,10 +444,11 @@ impl Safety {
                 has.hard.term,
                 has.hard.vote
             );
-            // What was written and not synced may have survived, a newer suffix included.
+            // Unsynced writes may have survived, including a suffix that replaces synced entries.
             let intended = intended.get(group);
-            // A fetched state that was durable before the log's record of it, and that contradicts
-            // the log where it ends: what lies after follows a history that was not committed.
+            // A fetched snapshot can be durable before its WAL record is. If it conflicts with the
+            // log at its last index, the later entries belong to an uncommitted history and may be
+            // gone.
             let parted = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
             for (index, term) in &had.terms {
                 let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
@@ -470,7 +473,8 @@ impl Safety {
         Ok(())
     }
 
-    /// A message as it leaves a member: what it promises must be on that member's disk.
+    /// Checks an outgoing message. The vote or entries that it acknowledges must be on the sender's
+    /// disk.
     pub fn on_send(&self, node: NodeId, message: &Message) -> Checked {
         self.votes.on_answer(message)?;
         let none = LogShape::default();
@@ -491,10 +495,10 @@ impl Safety {
             }
             // Index 0 acknowledges nothing: it only tells a stale leader of a newer term.
             MessageBody::AppendReply { index, reject: None } if index.0 > 0 => {
-                // Many messages may be taken up before one write: a leader of a newer term has
-                // then put its own entries in the place of those acknowledged to the older one
-                // a moment before. They have never been alone on the disk; but nobody could tell
-                // had they been, and the answer been on its way since.
+                // A member may handle many messages before one write, so a newer leader may already
+                // have replaced the entries that this reply acknowledges to the older one. Those
+                // entries never reached the disk on their own, but the result is indistinguishable
+                // from their having been synced and the reply delayed.
                 let replaced = disk.term_at(disk.last()).is_some_and(|term| term > message.term);
                 ensure!(
                     disk.hard.term >= message.term && (disk.last() >= *index || replaced),

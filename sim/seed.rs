@@ -1,9 +1,9 @@
-//! A seed's name: a number, and which of its streams are drawn anew.
+//! Seeds: a number, plus optional reseeded streams and a crash point.
 //!
-//! `123` is seed 123. `123/nemesis:7` is the same seed with every stream whose purpose begins with
-//! `nemesis` replaced by its seventh variant: a neighbour of a history that was worth a second
-//! look, and as replayable as the first. `123@1.4711.0.4.23.Random` is seed 123 with a crash at one
-//! place between two effects, and what the disk keeps (`effects`).
+//! `123` is seed 123. `123/nemesis:7` is the same seed, except that every stream whose purpose
+//! begins with `nemesis` uses its seventh variant. This gives a replayable variation of an
+//! interesting run. `123@1.4711.0.4.23.Random` is seed 123 with a crash between two given effects,
+//! and a mode for which unsynced writes survive (see `effects`).
 
 use crate::text::Field;
 use crate::world::Point;
@@ -11,8 +11,8 @@ use quorate::types::prng::Prng;
 use std::fmt;
 use std::str::FromStr;
 
-/// One place of a purpose: the number its own generator starts from. Decisions that are drawn so do
-/// not know of each other: one more or one less shifts nothing.
+/// Derives the seed for one position, such as a time or a round, from a purpose's `key`. Decisions
+/// seeded this way are independent, so adding or removing one shifts no other.
 pub fn at(key: u64, place: u64) -> u64 {
     let mixed =
         (key ^ place.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0xd6e8_feb8_6659_fd93);
@@ -22,9 +22,9 @@ pub fn at(key: u64, place: u64) -> u64 {
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seed {
     pub number: u64,
-    /// Beginnings of purposes, each with its variant.
+    /// The reseeded streams, as a prefix of the purpose and a variant number.
     pub redrawn: Vec<(String, u64)>,
-    /// Where a member crashes besides.
+    /// An additional crash to inject.
     pub point: Option<Point>,
 }
 
@@ -36,7 +36,7 @@ impl Seed {
         self.redrawn.is_empty() && self.point.is_none()
     }
 
-    /// The number that a purpose's stream is drawn from.
+    /// Returns the number that seeds the stream for `purpose`.
     pub fn word(&self, purpose: &str) -> u64 {
         self.redrawn.iter().filter(|(part, _)| purpose.starts_with(part.as_str())).fold(
             self.number,
@@ -50,7 +50,7 @@ impl Seed {
     pub fn stream(&self, purpose: &str) -> Prng {
         Prng::stream(self.word(purpose), purpose)
     }
-    /// A number that stands for one purpose, to be mixed with times and places (`at`).
+    /// Returns the key of `purpose`, which `at` mixes with a time or position.
     pub fn key(&self, purpose: &str) -> u64 {
         self.stream(purpose).next_u64()
     }

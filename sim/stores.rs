@@ -1,9 +1,9 @@
-//! What a member's log and store take, and what they promise each other.
+//! Checks the resource usage of a member's WAL and store, and the guarantees between the two.
 //!
-//! Bounds are the product's own, with room for what is under way: the log (`wal::forward`), nodes
-//! in memory (`multiraft::checkpoint`), files that are open. The log may give up nothing that a
-//! start on either of the store's two checkpoints would need; and while the log and the store are
-//! as they should be, losing the newest meta page costs nothing but time.
+//! The limits are the product's own, with slack for work in progress: the WAL's size
+//! (`wal::forward`), tree nodes in memory (`multiraft::checkpoint`) and open files. The WAL must
+//! keep everything that a start from either of the store's two checkpoints would need. As long as
+//! the WAL and store are otherwise intact, losing the newest meta page must cost only time.
 
 use crate::member::{STORE, WAL_DIR};
 use crate::safety::{Checked, ensure};
@@ -19,20 +19,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 const PAGE: u64 = 4096;
-/// A log of so many segments may hold anything, and above that three times what is needed.
+/// A WAL of up to this many segments always passes. A larger one may take `SLACK` times the bytes
+/// that it needs.
 const SEGMENTS_FREE: usize = 4;
 const SLACK: u64 = 3;
-/// Files of the log that are no segments: spares, the one being filled, and one just given up.
+/// Maximum number of WAL files that are not segments: two spares, one being filled, and one just
+/// released.
 const SPARES_MAX: usize = 2 + 1 + 1;
-/// Handles that are open besides those of the log's files: the store, and a snapshot's reader.
+/// Maximum number of open handles besides the WAL's, for the store and a snapshot's reader.
 const HANDLES_BESIDES: usize = 4;
-/// Nodes that one job adds before anybody asks, and those that old views hold.
+/// Allowance for the nodes that one job adds before the limit is checked, and for those that old
+/// views hold.
 const DIRTY_SLACK_BYTES: usize = 1 << 20;
-/// One step of a checkpoint in this many is looked at from the older checkpoint's side.
+/// The older checkpoint is verified at one in this many steps of a checkpoint.
 const OLDER_ONE_IN: u64 = 8;
 
 impl World {
-    /// The log has nothing left to tidy: it must be as short as it says.
+    /// Checks the WAL's size and open files. Call it when the WAL has no maintenance pending.
     pub fn check_log_length(&self, m: usize) -> Checked {
         let slot = &self.slots[m];
         let Some(live) = &slot.live else { return Ok(()) };
@@ -62,7 +65,7 @@ impl World {
         Ok(())
     }
 
-    /// What a member keeps of its trees in memory.
+    /// Checks that the member's cached and dirty tree nodes stay within their limits.
     pub fn check_memory(&self, m: usize) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
         let (sizes, most) = (live.applier().store().sizes(), self.plan.cache_bytes);
@@ -76,8 +79,9 @@ impl World {
         Ok(())
     }
 
-    /// What the log gives up must be in the store for good: the start of a fetched state in the
-    /// newest checkpoint, trimmed entries in both. A log that goes altogether is needed by neither.
+    /// Checks that the WAL discards only what the store holds durably. A fetched snapshot must be
+    /// in the newest checkpoint, and trimmed entries in both. A dropped log must be needed by
+    /// neither.
     pub fn check_given_up(&self, m: usize, records: &[Record]) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
         let store = live.applier().store();
@@ -103,7 +107,7 @@ impl World {
                 _ => continue,
             };
             for metas in metas {
-                // A group that is just being born or destroyed is in the log alone.
+                // A group that is being created or destroyed exists only in the WAL.
                 let Some(held) = applied(&metas, group) else { continue };
                 ensure!(
                     held >= index,
@@ -116,10 +120,10 @@ impl World {
         Ok(())
     }
 
-    /// Now and then, a look at the disk as it is in the middle of a checkpoint.
+    /// Occasionally verifies the older checkpoint while a new one is being written.
     pub fn check_older_checkpoint(&self, m: usize) -> Checked {
         let slot = &self.slots[m];
-        // All of it is read: a file that has grown is looked at less often.
+        // The check reads the whole file, so it runs less often as the file grows.
         let one_in = OLDER_ONE_IN * (1 + (slot.disk.used_below(STORE).1 >> 20));
         let skipped = !self.report.trace.events().is_multiple_of(one_in);
         if skipped || slot.damaged.is_some() || slot.sabotaged.is_some() || slot.disk.is_off() {
@@ -138,8 +142,8 @@ fn applied(metas: &BTreeMap<GroupId, bytes::Bytes>, group: GroupId) -> Option<Lo
     Some(meta.applied)
 }
 
-/// What is wrong with the checkpoint before the newest, and with the log as its continuation.
-/// The disk is a copy; it is changed.
+/// Erases the newest meta page, and verifies the previous checkpoint and that `logs` continue from
+/// it. This modifies `disk`, which must be a copy.
 pub fn without_newest_meta(
     disk: &MemDisk,
     options: StoreOptions,
@@ -153,7 +157,7 @@ pub fn without_newest_meta(
     disk.overwrite(path, checkpoint % 2 * PAGE, &[0; PAGE as usize]);
     let older = match Store::open(arc, path, options) {
         Ok(older) => older,
-        // The other meta page was torn, so that there is only one.
+        // The other meta page was torn, so there is no older checkpoint.
         Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
             return Ok(());
         }
@@ -175,7 +179,7 @@ pub fn without_newest_meta(
         let (Some(old), Some(new)) = (held.get(group), metas.get(group)) else { continue };
         let decode = |bytes| GroupMeta::decode(bytes, path).map_err(|error| error.to_string());
         let (old, new) = (decode(old)?, decode(new)?);
-        // Behind a fetched state there is no way back.
+        // The log cannot reach back past a snapshot that was installed since the older checkpoint.
         if log.start.0 > old.applied && new.installed.0 <= old.applied {
             return Err(format!(
                 "group {group}: the log begins after {}, checkpoint {} has {}",

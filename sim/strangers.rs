@@ -1,8 +1,9 @@
-//! Who refuses whom when members of different clusters meet, and that nothing comes of it.
+//! Checks that the handshake refuses members of other clusters and impostors, and that a refusal
+//! changes no state.
 //!
-//! Every hello goes through its bytes, every verdict through the reply's. "Both sides" means: the
-//! acceptor judges the dialer's hello, and the dialer judges the acceptor's reply by the same
-//! rules, whatever the acceptor's verdict was.
+//! Every hello and reply is encoded and decoded. Both sides must refuse: the acceptor checks the
+//! dialer's hello, and the dialer checks the acceptor's reply by the same rules, whatever the
+//! acceptor decided.
 
 use crate::member::Live;
 use crate::rules::is_spoilt;
@@ -16,17 +17,18 @@ use quorate::transport::{Hello, LocalIdentity, Mark, Refusal, StreamKind, Verdic
 use quorate::types::{ClusterId, NodeId};
 
 const KINDS: [StreamKind; 2] = [StreamKind::Messages, StreamKind::Bulk];
-/// The numbers that the two sides of a stream have drawn.
+/// The dialer's nonce.
 const DIALERS: u64 = 0xd1a1;
+/// The acceptor's nonce.
 const ACCEPTORS: u64 = 0xacce;
 
-/// Two members of different clusters meet, each dialing the other: both refuse, on every kind of
-/// stream, and name both ids; neither is changed by it.
+/// Lets two members of different clusters dial each other on every kind of stream. Both must
+/// refuse, name both cluster IDs, and remain unchanged.
 pub fn strangers(a: &Live, b: &Live) -> Result<(), String> {
     let before = (a.fingerprint(), b.fingerprint());
     for kind in KINDS {
         for (dialer, acceptor) in [(a, b), (b, a)] {
-            // Whoever the dialer takes it for: its own peer of old, or this very member.
+            // The dialer may expect one of its own peers, or the acceptor's member ID.
             let meant = dialer.peers().chain([acceptor.identity().node]);
             for to in meant {
                 dial(dialer, acceptor, to, kind)?;
@@ -44,19 +46,19 @@ fn dial(dialer: &Live, acceptor: &Live, to: NodeId, kind: StreamKind) -> Result<
     let answer = acceptor.identity().hello(hello.from, kind, ACCEPTORS);
     let reply = HelloReply { hello: answer, verdict: there };
     let reply = replied(&reply)?;
-    // The dialer is told, and would not have needed to be.
+    // The reply tells the dialer of the mismatch, but the dialer must also detect it by itself.
     mismatch(&reply.verdict, acceptor.identity().cluster, dialer.identity().cluster)?;
     let here = judge_reply(dialer.identity(), dialer.book(), to, DIALERS, &reply);
     mismatch(&here, dialer.identity().cluster, acceptor.identity().cluster)
 }
 
-/// Somebody who is a known peer in everything but the cluster's id: settings of before a restore,
-/// or members that were given different lists of first members.
+/// Checks that a member refuses a known peer that presents the cluster ID `other`. This happens
+/// with settings from before a restore, or with different lists of initial members.
 pub fn old_id(live: &Live, other: ClusterId) -> Result<(), String> {
     let before = live.fingerprint();
     let local = live.identity();
     for peer in live.peers() {
-        // One that has published nothing proves nothing either.
+        // A peer that has not published its incarnation cannot prove its identity.
         let Some(incarnation) = live.book().published(peer) else { continue };
         let speaker = LocalIdentity { node: peer, incarnation, ..local.clone() };
         for kind in KINDS {
@@ -72,8 +74,8 @@ pub fn old_id(live: &Live, other: ClusterId) -> Result<(), String> {
     if before == live.fingerprint() { Ok(()) } else { Err("traces of an old id".to_owned()) }
 }
 
-/// Whoever reaches the peer port and knows what everybody may know: the cluster's id, who is in it,
-/// where, and which directory each has.
+/// Checks that a member refuses a caller that knows only public information: the cluster ID, and
+/// the members with their addresses and directory marks.
 pub fn impostors(live: &Live) -> Result<(), String> {
     let (local, book) = (live.identity(), live.book());
     for peer in live.peers() {
@@ -87,7 +89,7 @@ pub fn impostors(live: &Live) -> Result<(), String> {
         if judge(local, book, &hello, ACCEPTORS) == Verdict::Accept {
             return Err(format!("who only calls itself {peer} is let in"));
         }
-        // At the address of a member that is down.
+        // The impostor listens at the address of a member that is down.
         let hello = speaker.hello(local.node, KINDS[0], ACCEPTORS);
         let verdict = Verdict::Refuse(Refusal::RemovedMember { id: local.node });
         let reply = HelloReply { hello, verdict };
@@ -115,7 +117,7 @@ fn mismatch(verdict: &Verdict, local: ClusterId, remote: ClusterId) -> Result<()
     }
 }
 
-/// What arrives of a hello.
+/// Encodes and decodes a hello, and checks that it is unchanged.
 pub fn carried(hello: &Hello) -> Result<Hello, String> {
     let mut bytes = BytesMut::new();
     encode_hello(hello, &mut bytes);

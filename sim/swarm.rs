@@ -1,24 +1,24 @@
-//! Which faults a seed has, how many of them at once, and how hard they come.
+//! Chooses which faults a seed enables, how many, and how often they are injected.
 //!
-//! With every fault on in half of the seeds, all seeds would be the same soup: nothing but elections,
-//! and the same rare interleavings drowned in it. So a seed first draws *how many* acts it has,
-//! from none to many, then which, then how often. A fault's rank comes from a stream of its own
-//! name: a new fault in the list leaves the draws of the others alone.
+//! If each fault were enabled in half of the seeds, all runs would look alike: constant elections,
+//! which crowd out the rare interleavings. So a seed first draws *how many* kinds of acts it has,
+//! from none to many, then which, then how often. Each fault's rank comes from a stream named after
+//! it, so adding a fault does not change the draws of the others.
 
 use crate::faults::Fault;
 use crate::plan::Seed;
 use crate::theme::Theme;
 use std::collections::BTreeMap;
 
-/// How many acts may be on, and in how many of 16 seeds.
+/// Pairs of a number of enabled kinds of acts, and how many seeds out of 16 have that number.
 const DENSITIES: [(usize, u64); 6] = [(0, 1), (1, 3), (2, 4), (4, 4), (8, 2), (usize::MAX, 2)];
 
 pub struct Swarm {
     pub faults: BTreeMap<Fault, bool>,
     /// The mean time between two acts, in ticks.
     pub gap_ticks: u64,
-    /// Few clients that think long, no fault: how fast virtual time goes by when little happens,
-    /// and whether a cluster stays at rest when left alone.
+    /// Whether the run has few, slow clients and no faults. This shows how fast virtual time passes
+    /// when little happens, and whether an idle cluster stays quiescent.
     pub idle: bool,
     pub theme: Theme,
 }
@@ -26,7 +26,7 @@ pub struct Swarm {
 impl Swarm {
     pub fn new(seed: &Seed) -> Swarm {
         let mut rng = seed.stream("swarm");
-        // A calm seed now and then: what breaks without any fault should be seen without any.
+        // Some seeds have no faults, so that a bug that needs none shows up without them.
         let calm = rng.chance(1, 24);
         let idle = rng.chance(1, 3) && calm;
         let mut density = rng.below(DENSITIES.iter().map(|d| d.1).sum());
@@ -38,7 +38,7 @@ impl Swarm {
                 here
             })
             .map_or(0, |d| d.0);
-        // From a quiet life with one disturbance at a time to one on the heels of the other.
+        // The gaps range from one isolated fault at a time to faults in quick succession.
         let mut gap_ticks = match rng.below(4) {
             0 => rng.between(30, 120),
             1 => rng.between(1, 6),
@@ -50,7 +50,7 @@ impl Swarm {
         for fault in Fault::ALL.iter().copied().filter(|fault| !fault.is_of_servers()) {
             let draw = seed.stream(fault.name()).next_u64();
             if fault == Fault::GroupMove {
-                // In its theme alone.
+                // Only `Theme::Moves` enables this fault.
                 faults.insert(fault, false);
             } else if fault.is_act() {
                 ranked.push((draw, fault));

@@ -1,12 +1,13 @@
-//! The tape: every decision of a run, one a line, to be read, edited, shrunk and played again.
+//! Tapes: all decisions of a run, one per line, which can be read, edited, shrunk and replayed.
 //!
-//! A seed draws decisions; a tape states them: the plan's fields, the nemesis' acts, the clients'
-//! calls, and what became of single messages. Each stands alone, with its time, its place and the
-//! number that its own details are drawn from, so that taking one away moves no other: a missing
-//! act is not done, a missing call not made, a message without a line arrives after its normal
-//! delay. What is left undecided (normal delays, the spread of disk operations) is noise, drawn
-//! from the seed by time and place, and therefore the same wherever nothing else has changed.
-//! A complete tape plays the history it was taken from, bit for bit.
+//! A tape lists the decisions that a seed would draw: the plan's fields, the nemesis' acts, the
+//! clients' calls, and the faults of single messages. Each decision has its own time, location and
+//! seed for its details, so removing one shifts no other. A missing act or call does not happen,
+//! and a message without a line arrives after its normal delay.
+//!
+//! Everything else, such as normal delays and disk latencies, is *noise*. Noise is derived from the
+//! seed, time and location, so it stays the same wherever nothing else has changed. A complete tape
+//! reproduces its run bit for bit.
 //!
 //! ```text
 //! plan members 3
@@ -21,16 +22,16 @@ use crate::text::Field;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// What became of one message, if not the usual.
+/// A fault that affects a single message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Drop,
     Duplicate,
-    /// A copy arrives so much later.
+    /// A copy arrives this many microseconds later.
     Replay(u64),
-    /// A copy arrives so long after its receiver has next become a leader.
+    /// A copy arrives this many microseconds after its receiver next becomes leader.
     Turn(u64),
-    /// It takes so much longer.
+    /// The message is delayed by this many more microseconds.
     Late(u64),
 }
 
@@ -48,7 +49,7 @@ impl fmt::Display for Fate {
 
 /// A directed link.
 pub type Link = (usize, usize);
-/// The time of a message, and its number among those of that time on its link.
+/// A message's send time, and its sequence number among the messages sent on its link at that time.
 pub type Moment = (u64, u32);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,11 +66,11 @@ pub struct CallDecision {
     pub client: usize,
     pub to: usize,
     pub group: u64,
-    /// Its number among the client's.
+    /// The call's sequence number within its client.
     pub nth: u64,
-    /// What the call's content is drawn from.
+    /// The seed from which the call's content is drawn.
     pub word: u64,
-    /// What that was; for the reader.
+    /// The call as text, for human readers only.
     pub said: String,
 }
 
@@ -77,7 +78,7 @@ pub struct CallDecision {
 pub struct Tape(pub Vec<Decision>);
 
 impl Tape {
-    /// Acts, calls and messages: what a person has to follow.
+    /// Returns the number of acts, calls and message faults, which is what a reader has to follow.
     pub fn events(&self) -> usize {
         self.0.iter().filter(|d| !matches!(d, Decision::Plan { .. })).count()
     }
@@ -172,13 +173,13 @@ impl Decision {
     }
 }
 
-/// `name number`, the next two words.
+/// Parses the next two words as `name` followed by a number.
 fn named<'w>(words: &mut impl Iterator<Item = &'w str>, name: &str) -> Option<u64> {
     (words.next()? == name).then_some(())?;
     words.next()?.parse().ok()
 }
 
-/// A tape as the world plays it: what comes next, by who decides it.
+/// A tape prepared for replay, with one queue for the nemesis and one for each client and link.
 #[derive(Clone, Debug, Default)]
 pub struct Script {
     pub acts: VecDeque<(u64, u64, Act)>,
@@ -187,7 +188,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// Acts that this code does not know are left out: a tape outlives an edit.
+    /// Builds the queues. Unknown acts are skipped, so that a tape survives changes to the code.
     pub fn new(tape: &Tape) -> Script {
         let mut script = Script::default();
         for decision in &tape.0 {
@@ -210,7 +211,7 @@ impl Script {
     }
 }
 
-/// What becomes of messages: drawn and kept, or as a tape says.
+/// The source of message faults: drawn and optionally recorded, or replayed from a tape.
 #[derive(Debug)]
 pub enum Fates {
     Drawn(Option<Vec<Decision>>),
@@ -218,8 +219,8 @@ pub enum Fates {
 }
 
 impl Fates {
-    /// The fates told for a message of this moment: each goes to the first message at or after
-    /// its own.
+    /// Takes the tape's faults for the message sent at `at`, or returns `None` without a tape. Each
+    /// fault applies to the first message at or after its own time.
     pub fn told(&mut self, link: Link, at: Moment) -> Option<Vec<Fate>> {
         let Fates::Told(links) = self else { return None };
         let Some(queue) = links.get_mut(&link) else { return Some(Vec::new()) };
@@ -237,7 +238,7 @@ impl Fates {
     }
 }
 
-/// Negative control: what is written is what is read, and nonsense is not.
+/// Tests that a tape survives formatting and parsing, and that invalid text is rejected.
 pub fn self_check() {
     let plan = Plan::new(7);
     let mut tape = Tape(plan.decisions());

@@ -1,7 +1,7 @@
-//! Values as their `Debug` text and back: what stands on a tape can be read, edited and compared.
+//! Parses values from their `Debug` text, so that a tape can be read, edited and compared.
 //!
-//! `Debug` writes; `Field::read` reads the same text. Enums without data read by their list of
-//! variants (`field_of!`), structs (`fields_of!`) and acts by name and fields (`parts`, `field`).
+//! `Field::read` is the inverse of `Debug`. `field_of!` implements it for enums without data, and
+//! `fields_of!` for structs. Acts are parsed with `parts` and `field`.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ macro_rules! numbers {
 }
 numbers!(u8, u16, u32, u64, usize, i32, i64, bool, f64);
 
-/// An enum whose variants carry nothing, given the list of them all.
+/// Implements `Field` for an enum without data, given the list of its variants.
 macro_rules! field_of {
     ($type:ty, $all:expr) => {
         impl $crate::text::Field for $type {
@@ -37,7 +37,7 @@ macro_rules! field_of {
 }
 pub(crate) use field_of;
 
-/// A struct, given the names of its fields.
+/// Implements `Field` for a struct, given the names of its fields.
 macro_rules! fields_of {
     ($type:ident: $($field:ident)*) => {
         impl $crate::text::Field for $type {
@@ -50,7 +50,7 @@ macro_rules! fields_of {
 }
 pub(crate) use fields_of;
 
-/// An enum whose variants carry nothing, with the list of them all.
+/// Defines an enum without data, with a constant `ALL` that lists its variants.
 macro_rules! listed {
     ($(#[$meta:meta])* pub enum $name:ident { $($(#[$about:meta])* $variant:ident,)* }) => {
         $(#[$meta])*
@@ -89,7 +89,7 @@ impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
     }
 }
 
-/// `Name { a: 1, b: 2 }` as its name and its fields.
+/// Splits `Name { a: 1, b: 2 }` into its name and its fields.
 pub fn parts(text: &str) -> Option<(&str, Vec<(&str, &str)>)> {
     let text = text.trim();
     let Some((name, rest)) = text.split_once(" { ") else { return Some((text, Vec::new())) };
@@ -103,7 +103,7 @@ pub fn field<T: Field>(fields: &[(&str, &str)], name: &str) -> Option<T> {
     T::read(text)
 }
 
-/// Items between commas that are inside no bracket.
+/// Splits `text` at the commas that are outside all brackets.
 fn split(text: &str) -> Vec<&str> {
     let (mut out, mut depth, mut from) = (Vec::new(), 0_i32, 0);
     for (at, byte) in text.bytes().enumerate() {

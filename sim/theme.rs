@@ -1,9 +1,10 @@
-//! What a seed is about, if it is about anything in particular.
+//! Scenarios, which focus some seeds on one area.
 //!
-//! Where faults are drawn one by one, what takes three of a kind together with the right limits
-//! turns up once in hundreds of seeds. So some seeds take a family: changes of the membership in a
-//! row, leaders that come and go over logs that part, leases that end while leadership moves, states
-//! that are fetched. The family sets only what it needs; the rest of the plan is drawn as ever.
+//! When faults are drawn independently, a bug that needs three related faults and the right limits
+//! appears once in hundreds of seeds. So some seeds pick a scenario: successive membership changes,
+//! leader changes over diverging logs, leases that expire while leadership moves, snapshot
+//! transfers, or keyspace moves. A scenario sets only what it needs, and the rest of the plan is
+//! drawn as usual.
 
 use crate::faults::Fault;
 use crate::plan::{MS, OpKind, Plan, Seed};
@@ -13,21 +14,23 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Theme {
     None,
-    /// Members come, go and change places, one change after the other, while leaders are lost.
+    /// Members are added, removed and replaced in succession, while leaders fail.
     Members,
-    /// The same few members lead by turns, each with a tail of its own, and old messages return.
+    /// Leadership alternates among a few members, each with its own uncommitted log tail, and old
+    /// messages are replayed.
     Turns,
-    /// Short leases end while leadership moves and disks are slow.
+    /// Short leases expire while leadership moves and disks are slow.
     Leases,
-    /// Logs keep next to nothing, so that whoever was away fetches the states of all groups at
-    /// once, from leaders that come and go.
+    /// Raft logs are trimmed aggressively, so a member that was down fetches snapshots of all
+    /// groups at once, from changing leaders.
     Fetches,
-    /// Keyspaces go from member to member and back. Nothing is lost for good, and no quorum is chosen: the
-    /// cluster might move the only copy there a moment later.
+    /// Keyspaces move between members. No member is lost permanently and no surviving quorum is
+    /// chosen, because the cluster might move a keyspace's only replica to a lost member a moment
+    /// later.
     Moves,
 }
 
-/// Acts about members, and what may fall in the middle of a change.
+/// The membership changes of `Theme::Members`.
 const MEMBERS: &[Fault] = &[
     Fault::AddVoter,
     Fault::AddLearner,
@@ -40,6 +43,7 @@ const MEMBERS: &[Fault] = &[
     Fault::JointLoss,
     Fault::Remedy,
 ];
+/// Faults that may interrupt a membership change.
 const BESIDE_MEMBERS: &[Fault] = &[
     Fault::IsolateLeader,
     Fault::Minority,
@@ -128,7 +132,7 @@ impl Theme {
         }
     }
 
-    /// Sets the faults of the family: its acts instead of those that were drawn.
+    /// Enables the scenario's faults. Its acts replace those that were drawn.
     pub fn choose(self, seed: &Seed, faults: &mut BTreeMap<Fault, bool>, gap_ticks: &mut u64) {
         if self == Theme::None {
             return;
@@ -145,7 +149,7 @@ impl Theme {
             Theme::Members => {
                 let mut chosen = take(&mut rng, MEMBERS, (1, 2));
                 chosen.extend(take(&mut rng, BESIDE_MEMBERS, (1, 4)));
-                // The operator's remedy is for members that are lost.
+                // The `lost-member-replaced` fault needs a lost member.
                 if chosen.contains(&Fault::Remedy) && rng.chance(2, 3) {
                     chosen.push(Fault::Wipe);
                 }
@@ -184,11 +188,11 @@ impl Theme {
         *gap_ticks = rng.between(3, 25);
     }
 
-    /// Sets the limits and the load that the family needs.
+    /// Sets the limits and workload that the scenario needs.
     pub fn shape(self, seed: &Seed, plan: &mut Plan) {
         let mut rng = seed.stream("theme-shape");
         let mut pick = |from: &[u64]| from[rng.below(from.len() as u64) as usize];
-        // A few clients that keep leases are found anywhere.
+        // Any seed may have a few clients that hold leases.
         plan.lease_keepers = pick(&[0, 0, 0, 0, 0, 0, 1, 2]);
         match self {
             Theme::None => {}
@@ -214,7 +218,8 @@ impl Theme {
                 plan.snapshot_chunk_bytes = pick(&[512, 4 << 10]) as usize;
                 plan.think_us = pick(&[2, 10]) * MS;
                 plan.in_step = pick(&[0, 1]) == 1;
-                // So slow that a group may be destroyed by a batch in front of its state.
+                // Applying may be so slow that a batch queued before a group's snapshot destroys
+                // the group.
                 plan.apply_us = pick(&[300, 3_000, 20_000, 60_000]);
             }
             Theme::Moves => {

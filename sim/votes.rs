@@ -1,26 +1,26 @@
-//! Who may vote for whom, judged by what the voter was asked and what its log held just then.
+//! Checks each granted vote against the request and against the voter's log at that time.
 //!
-//! A vote, or the promise of one, goes only to a candidate whose log is at least as up to date as
-//! the voter's own (paper 5.4.1). Wrong votes of the first kind lose committed entries sooner or
-//! later; wrong promises only disturb a cluster, which no rule about logs ever sees. So both are
-//! held against the question as it arrived. Both logs' ends are the members' own words; what
-//! they hold is `safety`'s to check.
+//! A vote or pre-vote may go only to a candidate whose log is at least as up to date as the voter's
+//! (Raft paper, 5.4.1). A wrong vote eventually loses committed entries. A wrong pre-vote only
+//! disrupts the cluster, which no invariant about logs would detect. Both are therefore checked
+//! against the request as it arrived. The ends of both logs are as the members report them, and
+//! `safety` checks the logs' contents.
 
 use crate::rules::control::control;
 use crate::safety::{Checked, ensure};
 use quorate::types::{GroupId, LogIndex, Message, MessageBody, NodeId, Term};
 use std::collections::BTreeMap;
 
-/// The end of a log, in the order in which logs compare.
+/// The last term and index of a log, in the order in which Raft compares them.
 pub type LogEnd = (Term, LogIndex);
 
-/// Voter, candidate, the term in question, and whether it is only a promise.
+/// The group, voter, candidate and term of a vote, and whether it is a pre-vote.
 type Ballot = (GroupId, NodeId, NodeId, Term, bool);
 
-/// What a voter was asked.
+/// The vote requests that a voter received for one ballot.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
-    /// Some question came from a log that is as up to date as the voter's.
+    /// Whether any request came from a log at least as up to date as the voter's.
     fair: bool,
     announced: LogEnd,
     own: LogEnd,
@@ -32,7 +32,8 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// A question reaches a voter whose log ends at `own`; `None` when that is not known exactly.
+    /// Records a vote request to a voter whose log ends at `own`, which is `None` if not known
+    /// exactly.
     pub fn on_question(&mut self, own: Option<LogEnd>, message: &Message) {
         let (announced, pre) = match &message.body {
             MessageBody::Vote { last_index, last_term, .. } => ((*last_term, *last_index), false),
@@ -46,7 +47,7 @@ impl Votes {
         asked.fair |= fair;
     }
 
-    /// A member says yes.
+    /// Checks that a granted vote or pre-vote went to a candidate with an up-to-date log.
     pub fn on_answer(&self, message: &Message) -> Checked {
         let pre = match &message.body {
             MessageBody::VoteReply { granted: true } => false,
@@ -71,7 +72,7 @@ impl Votes {
     }
 }
 
-/// Negative controls.
+/// Runs the self-test of the vote checker.
 pub fn self_check() {
     let message = |from, to, body| Message {
         group: GroupId(1),
@@ -88,7 +89,7 @@ pub fn self_check() {
     control("vote-for-an-older-log", |spoilt| {
         let mut votes = Votes::default();
         votes.on_question(own, &asks(9));
-        // Asked again, with a longer log.
+        // The candidate asks again, with a longer log.
         if !spoilt {
             votes.on_question(own, &asks(10));
         }

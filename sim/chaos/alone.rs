@@ -1,8 +1,9 @@
-//! A quorum is lost for good, and the operator forces one survivor to go on as a cluster of one
-//! (`--force-new-cluster`). Then life goes on, under all rules: clients and watchers come back to it,
-//! new members are added, and it crashes in between. The finale looks at what is there then.
+//! Loses the quorum permanently, and forces one survivor to continue as a cluster of one
+//! (`--force-new-cluster`). The run then continues under all invariants: clients and watchers
+//! return, new members are added, and the survivor may crash. The final checks verify the result.
 //!
-//! The power may fail while the directory is being changed. Then the operator does it once more.
+//! The power may fail while the data directory is being converted. The operator then repeats the
+//! conversion.
 
 use crate::faults::Fault;
 use crate::member::Live;
@@ -16,13 +17,14 @@ use quorate::types::GroupId;
 use quorate::wal::WalOptions;
 use std::sync::Arc;
 
-/// A seed that has had more members than these has no slots left for new ones.
+/// The fault is skipped if a run has had more members than this, because too few slots would be
+/// left for new ones.
 const SLOTS: usize = 5;
-/// Times that the operator looks whether a member may be added.
+/// Number of times that the operator tries to add a member.
 const LOOKS: u64 = 24;
 
 impl World {
-    /// Everything heals, and all members but one are lost.
+    /// Heals all faults, then loses all members but one and forces it to continue alone.
     pub fn go_on_alone(&mut self) -> Checked {
         let is_fit = self.plan.on(Fault::StandAlone)
             && !self.plan.on(Fault::CoreOnly)
@@ -36,8 +38,9 @@ impl World {
         let mut draws = self.plan.stream("stand-alone");
         let fit = |m: &usize| {
             let slot = &self.slots[*m];
-            // A state that was just fetched is not on the disk before the next checkpoint. And what nobody
-            // has applied yet, as after an election just now, would be applied where no judge looks on.
+            // The survivor's logs must end at the commit index. A snapshot that was just fetched is
+            // not durable before the next checkpoint. Entries that no member has applied, as after
+            // a recent election, would be applied without the checkers seeing it.
             let has_all = |live: &Live| {
                 let holds = |group| {
                     let last = live.said(group).map(|said| said.last);
@@ -63,16 +66,16 @@ impl World {
             }
         }
         self.force(survivor, draws.chance(1, 2).then(|| 1 + draws.below(40)))?;
-        // What was copied before is another cluster's by now.
+        // Earlier disk copies belong to the old cluster.
         self.chaos.older.clear();
         self.slots[survivor].earlier = None;
-        // No log says who is left, and from where on it decides alone.
+        // No log entry records the new configuration, so give it to the checker directly.
         for group in self.groups() {
             let at = self.judges.safety.committed_index(group);
             self.judges.safety.confs.begin(group, at, vec![self.slots[survivor].node]);
         }
         self.boot(survivor)?;
-        // The power may have failed once more.
+        // The power may have failed again during the start.
         let end_us = self.now_us + self.bound_us();
         let is_back = self.run_to(end_us, |world| world.slots[survivor].live.is_some())?;
         ensure!(
@@ -93,7 +96,7 @@ impl World {
         for look in 0..LOOKS {
             self.replace_lost(draws.next_u64(), 1);
             self.run_until(self.now_us + self.plan.election_us() * 2)?;
-            // Alone, or among those that it has just let in.
+            // Crash the survivor, either while it is alone or after it has added members.
             if look == draws.below(LOOKS) {
                 self.crash(survivor, self.plan.tick_us * draws.between(1, 20), Fault::StandAlone);
             }
@@ -101,7 +104,8 @@ impl World {
         Ok(())
     }
 
-    /// Changes the directory as the flag does, `cut` short by a power failure and done again.
+    /// Converts the data directory as `--force-new-cluster` does. With `cut`, the power fails after
+    /// that many disk operations and the conversion is repeated.
     pub fn force(&mut self, m: usize, cut: Option<u64>) -> Checked {
         let slot = &self.slots[m];
         let core = CoreConfig::new(slot.birth.cluster, slot.node, slot.incarnation, 1);
@@ -110,7 +114,7 @@ impl World {
         let disk: Arc<dyn Disk> = Arc::new(slot.disk.clone());
         if let Some(after_ops) = cut {
             slot.disk.set_crash_after(after_ops);
-            // It may have been complete before the power failed.
+            // The conversion may have finished before the power failed.
             let _ = survivor::stand_alone(disk.clone(), config.clone(), Tail::Kept);
             slot.disk.clear_crash_after();
             slot.disk.crash();

@@ -1,13 +1,13 @@
-//! Damage at rest: bytes that were written, synced and true once, and no longer are.
+//! Damage at rest: corrupts bytes that had been written and synced correctly.
 //!
-//! An atlas keeps it recoverable: a member is damaged only when every configuration in force still
-//! has a quorum without it and without whoever else is damaged, wiped or gone. Where in the file
-//! is chosen from what is durable, and in a log always before something that was synced later: the
-//! end of a log that is damaged cannot be told from a write that power cut short, by anybody.
+//! The cluster always stays recoverable. A member is damaged only if every active configuration
+//! keeps a quorum without it and without the other damaged, wiped or gone members. The damage hits
+//! durable data. In the WAL it always precedes data that was synced later, because a damaged tail
+//! is indistinguishable from a write torn by a power failure.
 //!
-//! What must hold: what is damaged is never served and never cut off; the member either does not
-//! need those bytes, or it stops with the file and the offset, and stays away until its operator
-//! has removed and added it again. The others go on.
+//! Damaged data must never be served or truncated away. The member either does not need those
+//! bytes, or stops with the file and offset and stays down until an operator replaces it. The other
+//! members continue.
 
 use crate::faults::{Act, Fault};
 use crate::member::STORE;
@@ -21,15 +21,15 @@ use std::path::{Path, PathBuf};
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 const META_PAGES: usize = 2;
-/// Rot hits up to 2^(this - 1) places.
+/// Bit rot hits up to 2^(`ROT_DOUBLINGS` - 1) locations.
 const ROT_DOUBLINGS: u64 = 6;
 const EIO: i32 = 5;
 const DAMAGES: [Fault; 5] =
     [Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
 
 impl World {
-    /// Remembers what the disk holds now, for a while: some damage is the past coming back, and
-    /// what a log has gained since then tells where its safe part ends.
+    /// Copies the member's disk, and schedules the damage `wait_us` later. The copy supplies stale
+    /// pages, and comparing with it shows which part of the WAL precedes later writes.
     pub(super) fn look_at_disk(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
         if self.may_damage(member) {
             let old = self.slots[member].disk.fork();
@@ -42,8 +42,8 @@ impl World {
         let slot = &self.slots[m];
         let mut lost = self.lost_for_ever();
         let fresh = lost.insert(slot.node);
-        // One damage each: it is known by its kind when it is found. (Learners are not among
-        // those that a quorum needs, so they are not among the lost either.)
+        // Damage each member only once, so that the error can be attributed to its fault. `lost`
+        // alone does not ensure this, because it contains no learners.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
         let quiet = slot.sabotaged.is_none() && whole;
         fresh && quiet && self.bears(&lost)
@@ -70,7 +70,7 @@ impl World {
             PathBuf::from(STORE)
         };
         let (Some(old), Some(new)) = (earlier.contents(&path), now.contents(&path)) else { return };
-        // Cached bytes that are not durable yet would hide it, or undo it.
+        // Cached writes that are not yet durable would hide or undo the damage.
         if disk.contents(&path).as_ref() != Some(&new) {
             return;
         }
@@ -91,7 +91,8 @@ impl World {
         if chosen.is_empty() {
             return;
         }
-        // A few pages are read at every start and decide what the others mean.
+        // Sometimes target the meta pages, which every start reads and which determine the meaning
+        // of all other pages.
         let metas = !in_log && rng.chance(1, 6);
         if metas {
             chosen.retain(|i| *i < META_PAGES);
@@ -104,7 +105,8 @@ impl World {
         match fault {
             Fault::BitRot => {
                 disk.flip_bit(&path, (offset * 8) + rng.below(unit as u64 * 8));
-                // Seldom alone. The other meta page is left: with both gone there is no store.
+                // Rot usually hits several locations. Spare the other meta page, because without
+                // both there is no store.
                 chosen.retain(|i| in_log || *i >= META_PAGES);
                 for _ in 1..1u64 << rng.below(ROT_DOUBLINGS) {
                     let Some(more) = pop_any(&mut chosen, &mut rng) else { break };
@@ -118,7 +120,7 @@ impl World {
             Fault::ZeroedPage => disk.overwrite(&path, offset, &vec![0; unit]),
             Fault::StalePage => disk.overwrite(&path, offset, &old[at(here)]),
             _ => {
-                // A whole page of this file that was meant for another place.
+                // A misdirected write: overwrite the page with another page of the same file.
                 let Some(other) = chosen.first().copied() else { return };
                 let other = chosen.get(rng.below(chosen.len() as u64) as usize).unwrap_or(&other);
                 disk.overwrite(&path, offset, &new[at(*other)]);
@@ -127,14 +129,16 @@ impl World {
         self.report.faults.fired(fault);
         self.slots[m].damaged = Some(fault);
         self.note(|| format!("{m}: {} in {} at {offset}", fault.name(), path.display()));
-        // A member that runs on has most of it in memory, and writes it anew before it reads it.
+        // A running member has most data in memory and would rewrite it before reading it, so often
+        // restart the member.
         if self.slots[m].live.is_some() && rng.chance(1, 2) {
             self.power_off(m);
             self.plan_restart(m, self.now_us + self.plan.tick_us);
         }
     }
 
-    /// Disks are looked at before the last power failure, if they rot in it.
+    /// Copies the disks before the final power failure, if the seed may damage one during the
+    /// outage.
     pub fn look_before_the_end(&mut self) {
         if DAMAGES.iter().any(|fault| self.plan.on(*fault)) {
             for slot in self.slots.iter_mut().filter(|slot| slot.live.is_some()) {
@@ -143,8 +147,8 @@ impl World {
         }
     }
 
-    /// While everybody is off, one member's files rot: nothing of them is in any memory, and all
-    /// of it will be read.
+    /// Damages one member's files while all members are down. Nothing is cached then, and all data
+    /// is read afterward.
     pub fn rot_while_off(&mut self) {
         let on: Vec<Fault> = DAMAGES.iter().copied().filter(|fault| self.plan.on(*fault)).collect();
         if on.is_empty() {
@@ -159,7 +163,7 @@ impl World {
         }
     }
 
-    /// Whether the error is what was done to the member's files.
+    /// Returns whether the damage injected into the member's files explains `error`.
     pub fn is_damage(&self, m: usize, error: &StorageError) -> bool {
         match (self.slots[m].damaged, error) {
             (Some(Fault::LatentSector), StorageError::Io { source, .. }) => {
@@ -170,7 +174,7 @@ impl World {
         }
     }
 
-    /// The member has found it, says where, and stops for good.
+    /// Checks that a member that found damage names one of its own files, and stops it permanently.
     pub fn damage_found(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         let fault = self.slots[m].damaged.expect("asked before");
         self.note(|| format!("{m} stops while at {doing}, {}: {error}", fault.name()));
@@ -185,7 +189,7 @@ impl World {
         Ok(())
     }
 
-    /// A member whose files contradict each other refuses to start.
+    /// Handles a damaged member that refuses to start because its files are inconsistent.
     pub fn refuses_damage(&mut self, m: usize, error: &BootError) {
         let fault = self.slots[m].damaged.expect("asked before");
         self.note(|| format!("{m} refuses to start, {}: {error}", fault.name()));
@@ -208,8 +212,8 @@ fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {
     (at < from.len()).then(|| from.swap_remove(at))
 }
 
-/// Up to where a log's file was written before something later was; nowhere when nothing has been
-/// written to it since.
+/// Returns the offset in a WAL file before which all data precedes a later write, or `None` if
+/// nothing was written since `old`.
 fn safe_end(old: &[u8], new: &[u8]) -> Option<usize> {
     old.iter().zip(new).position(|(a, b)| a != b)
 }

@@ -1,9 +1,9 @@
-//! Replicas that are not what the others take them for, in the restored cluster beside the history:
-//! one whose state machine makes something else of an entry, and one whose directory was put back
-//! from a copy that is older than what it has acknowledged.
+//! Tests two kinds of diverged replicas in the restored side cluster: one whose state machine
+//! applies an entry differently, and one whose data directory was replaced by a copy that lacks
+//! entries it had acknowledged.
 //!
-//! What must hold: the first is named by an alarm within an election timeout; the second ends, and
-//! says why, within two, and the others go on without it.
+//! An alarm must name the first within one election timeout. The second must stop with the reason
+//! within three, and the others continue without it.
 
 use crate::lab::{AGREED, Lab};
 use crate::member::Birth;
@@ -25,7 +25,8 @@ impl World {
         disks: &[MemDisk],
     ) -> Checked {
         let Some(leader) = lab.leader(ROOT) else { return Ok(()) };
-        // Of two that differ nobody can tell, and without one of them nothing is written.
+        // Two members cannot tell which of them has diverged, and cannot write if one of them
+        // stops.
         if lab.len() < 3 {
             return Ok(());
         }
@@ -39,7 +40,7 @@ impl World {
         if let Err(error) = put(lab, b"since the copy") {
             return failed(&error);
         }
-        // The leader hears that all have it.
+        // Let the leader learn that all members have the entry.
         let ended = |lab: &Lab| matches!(lab.stopped.get(&m), Some(StopReason::OlderCopy { .. }));
         if let Err(error) = lab.run(1, |_| false) {
             return failed(&error);
@@ -59,7 +60,7 @@ impl World {
             "member {m} goes on with an older copy: {is_told:?}, {:?}",
             lab.stopped
         );
-        // Its directory is whole again, as a new member's would be.
+        // Give the member its up-to-date directory back, as if it had been replaced.
         if let Err(error) = lab.restart(m, &self.plan, birth, &disks[m].fork(), process) {
             return failed(&error);
         }

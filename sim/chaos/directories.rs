@@ -1,10 +1,10 @@
-//! Data directories in the wrong place: another cluster's, another member's, and a store that is
-//! older than the log beside it. All of it happens on copies of disks; what a start makes of them
-//! is asked of the product, and the history goes on undisturbed.
+//! Starts members on wrong data directories: another cluster's, another member's, and one whose
+//! store is older than its WAL. These starts use copies of the disks, so the main run is not
+//! disturbed.
 //!
-//! What is *not* done: a whole directory that is older (log and store together). The member would
-//! have forgotten votes and acknowledgements, and nothing in the directory says so; see
-//! sim/findings.md, "Known gaps".
+//! A directory in which both the WAL and the store are older is *not* tested here. The member would
+//! have forgotten votes and acknowledgements, and nothing in the directory reveals this. See "Known
+//! gaps" in sim/findings.md.
 
 use crate::faults::Fault;
 use crate::member::{Live, STORE};
@@ -17,21 +17,21 @@ use quorate::types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Every file with what it holds, the lock apart.
+/// Returns every file with its contents, except the lock file.
 fn contents(disk: &MemDisk) -> Vec<(PathBuf, Vec<u8>)> {
     let named = |path: PathBuf| Some((path.clone(), disk.contents(&path)?));
     disk.files().into_iter().filter(|path| !path.ends_with("lock")).filter_map(named).collect()
 }
 
-/// The files that are not what they were.
+/// Returns the files that differ between `before` and `after`.
 fn changed_files(before: &[(PathBuf, Vec<u8>)], after: &[(PathBuf, Vec<u8>)]) -> Vec<PathBuf> {
     let differs = |file: &&(PathBuf, Vec<u8>)| !before.contains(file) || !after.contains(file);
     before.iter().chain(after).filter(differs).map(|file| file.0.clone()).collect()
 }
 
 impl World {
-    /// The member restarts with a data directory of another cluster. Both ids must be told, and
-    /// the directory stays as it is; with its own directory the member starts as ever.
+    /// Starts the member on another cluster's data directory. It must refuse, name both cluster
+    /// IDs, and leave the directory unchanged.
     pub(super) fn other_clusters_directory(&mut self, m: usize) -> Checked {
         self.report.faults.fired(Fault::OtherClusterDir);
         let node = self.slots[m].node;
@@ -72,10 +72,10 @@ impl World {
             "refused-dir-changed",
             "member {m} has changed the directory of {theirs} that it refused"
         );
-        // And the other way round: the settings are the other cluster's, the directory is ours.
+        // Also test the reverse: the other cluster's settings with this member's directory.
         let own = self.slots[m].disk.fork();
         if own.contents(STORE).is_none() || self.slots[m].damaged.is_some() {
-            // Nothing there yet, or damage that is found before the id is looked at.
+            // The directory is still empty, or its damage would be found before the ID is checked.
             return Ok(());
         }
         let before = contents(&own);
@@ -97,14 +97,15 @@ impl World {
         Ok(())
     }
 
-    /// The member restarts with the data directory of another member of its cluster.
+    /// Starts the member on the data directory of another member of its cluster, which it must
+    /// refuse.
     pub(super) fn other_members_directory(&mut self, m: usize, other: usize) -> Checked {
         let unfit = self.slots[other].wiped || self.slots[other].damaged.is_some();
         if m == other || unfit || self.slots[m].wiped {
             return Ok(());
         }
         if self.slots[other].disk.fork().contents(STORE).is_none() {
-            // Its founding was cut short: nobody's directory yet.
+            // The directory's creation was interrupted, so it belongs to no member yet.
             return Ok(());
         }
         self.report.faults.fired(Fault::OtherMemberDir);
@@ -133,8 +134,8 @@ impl World {
         Ok(())
     }
 
-    /// The store is put back from an older copy, the log is not. Either the log still has all that
-    /// the old store lacks, and the member comes up as if nothing had happened, or it must refuse.
+    /// Starts the member with an older copy of its store and its current WAL. It must either
+    /// recover fully, if the WAL has everything that the old store lacks, or refuse to start.
     pub(super) fn older_store(&mut self, m: usize) -> Checked {
         if self.slots[m].wiped || self.slots[m].damaged.is_some() {
             return Ok(());
@@ -156,14 +157,15 @@ impl World {
         match (whole, mixed) {
             (Ok((live, whole)), Ok((_, mixed))) => {
                 let catalogue = &live.root().catalogue;
-                // A group that was destroyed since the copy was made is gone from the log as well.
-                // If it had just been born then, the old store says what the store of a member
-                // says that crashed between the group's first checkpoint and its log: it comes up
-                // as it was born, and ends when group 1's log gets to its end once more.
+                // A group that was destroyed since the copy is gone from the WAL too. If the copy
+                // was made just after the group's creation, the old store looks like that of a
+                // member that crashed between the group's first checkpoint and its first WAL
+                // record. The group then starts in its initial state, and is destroyed again when
+                // the root group's log is replayed.
                 let (gone, there) = mixed.logs.iter().partition::<BTreeMap<_, _>, _>(|(g, _)| {
                     catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
                 });
-                // As they were born or fetched, and nothing since.
+                // Whether a log is unchanged since its group was created or fetched.
                 let new_born = |log: &&LogShape| log.terms.is_empty() && log.hard.vote.is_none();
                 let ends = |logs: BTreeMap<&GroupId, &LogShape>| {
                     let end = |(g, log): (&GroupId, &LogShape)| {
@@ -171,9 +173,10 @@ impl World {
                     };
                     logs.into_iter().map(end).collect::<Vec<_>>()
                 };
-                // A fetched state is in the store before the log knows of it, and nothing is promised
-                // in between: the log that goes with the old store ends where it did then, and a start with
-                // the new one only knows the state's term.
+                // A fetched snapshot reaches the store before the WAL records it, and nothing is
+                // acknowledged in between. With the old store the log therefore ends where it did
+                // before the snapshot, and with the new store the start knows only the snapshot's
+                // term.
                 let fetched = |group: &GroupId, old: &LogShape| {
                     whole.logs.get(group).is_some_and(|own| {
                         let promised = |log: &LogShape| (log.hard.term, log.hard.vote);
@@ -186,8 +189,8 @@ impl World {
                 };
                 let (before, there): (BTreeMap<_, _>, BTreeMap<_, _>) =
                     there.into_iter().partition(|(group, log)| fetched(group, log));
-                // A group that was born since the copy was made, and nothing since: it is born once more when
-                // group 1's log gets there.
+                // A group that was created since the copy and is still unused is created again when
+                // the root group's log is replayed.
                 let unborn = |group: &GroupId, own: &LogShape| {
                     !mixed.logs.contains_key(group) && new_born(&own)
                 };
@@ -203,16 +206,16 @@ impl World {
                      {:?}, with its own with {own:?}",
                     ends(gone)
                 );
-                // The log had all that the old store lacks.
+                // The WAL had everything that the old store lacks.
                 if mixed.checkpoint != whole.checkpoint {
                     self.report.faults.mattered(Fault::OlderStore);
                 }
             }
-            // The log has moved on after it: entries are gone, or a whole group that was destroyed.
+            // The WAL has moved past the old store: entries were trimmed, or a group was destroyed.
             (_, Err(BootError::Gap { .. } | BootError::GroupMissing { .. })) => {
                 self.report.faults.mattered(Fault::OlderStore);
             }
-            // Its own directory is not fit to start from at this moment either.
+            // The member could not start from its current directory either.
             (Err(_), _) => {}
             (Ok(_), Err(error)) => {
                 return broken!("older-store", format!("member {m} with an older store: {error}"));

@@ -1,4 +1,4 @@
-//! Disks: power failures, errors, slowness.
+//! Disk faults: power failures, I/O errors, full disks and slow disks.
 
 use crate::faults::{Act, Fault};
 use crate::safety::{Checked, ensure};
@@ -9,7 +9,7 @@ use quorate::node::full_disk::DiskReport;
 use quorate::types::StorageError;
 
 impl World {
-    /// Something is to go wrong on a disk, unless something is already.
+    /// Arms a fault on the member's disk by calling `set`, unless one is already armed.
     fn sabotage(&mut self, m: usize, fault: Fault, down_us: u64, set: impl FnOnce(&MemDisk)) {
         let slot = &mut self.slots[m];
         if slot.live.is_some() && slot.sabotaged.is_none() && !slot.wiped {
@@ -30,7 +30,7 @@ impl World {
         self.sabotage(m, Fault::DiskError, down_us, |disk| disk.inject(fault));
     }
 
-    /// Some operation of any kind fails once: a read, a rename, the creation of a file, and so on.
+    /// Makes one disk operation of a random kind fail, such as a read, a rename or a file creation.
     pub(super) fn io_error(&mut self, m: usize, draw: u64, down_us: u64) {
         const OPS: [(FaultOp, u64); 10] = [
             (FaultOp::Open, 2),
@@ -45,7 +45,7 @@ impl World {
             (FaultOp::SyncDir, 3),
         ];
         let (op, often) = OPS[(draw % OPS.len() as u64) as usize];
-        // Reads and unlinks do not want for room.
+        // Operations such as reads and unlinks cannot run out of space.
         let may_fill = matches!(
             op,
             FaultOp::Create | FaultOp::Write | FaultOp::Sync | FaultOp::SetLen | FaultOp::Allocate
@@ -57,7 +57,7 @@ impl World {
         self.sabotage(m, Fault::IoError, down_us, |disk| disk.inject(fault));
     }
 
-    /// The disk of one member fills up but for `slack` bytes, and is emptied later.
+    /// Fills the member's disk except for `slack` bytes, and frees the space after `for_us`.
     pub fn fill_disk(&mut self, member: usize, slack: u64, for_us: u64) {
         let until_us = self.now_us + for_us;
         let slot = &mut self.slots[member];
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    /// Whether the member has met its full disk.
+    /// Returns whether an injected full disk explains `error`.
     pub fn is_full(&self, m: usize, error: &StorageError) -> bool {
         self.slots[m].full_until_us > 0 && error.is_no_space()
     }
@@ -90,8 +90,9 @@ impl World {
         }
     }
 
-    /// A full disk may refuse a start, which is repeated when there is room. It never ends a running member,
-    /// unless an injected fault fails a write whose space was reserved.
+    /// Stops a member after an out-of-space error, and restarts it once there is space. A full disk
+    /// may fail a start. It must never stop a running member, unless an injected fault fails a
+    /// write whose space was reserved.
     pub fn stop_for_space(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         ensure!(
             doing == "boot" || self.slots[m].sabotaged.is_some(),
@@ -118,7 +119,7 @@ impl World {
         self.slots[member].slow_until_us = self.now_us + for_us;
     }
 
-    /// The power fails under a member that is up.
+    /// Cuts the member's power, if it is running.
     pub fn power_off(&mut self, m: usize) {
         if self.slots[m].live.is_some() {
             self.crash_disk(m);
@@ -126,7 +127,8 @@ impl World {
         }
     }
 
-    /// The power fails: what was not synced is in doubt, as far as the switches say.
+    /// Crashes the member's disk. Unsynced writes may be lost or torn, if the plan enables those
+    /// faults.
     pub fn crash_disk(&mut self, m: usize) {
         let (lost, torn) = (self.plan.on(Fault::LostWrites), self.plan.on(Fault::TornWrites));
         let draw = self.chaos.details.next_u64();
@@ -147,7 +149,7 @@ impl World {
             (false, false) => slot.disk.kill_process(),
         }
         let gone = slot.disk.lost();
-        // A power failure with nothing in the cache is only a crash.
+        // Without unsynced writes, a power failure is just a crash.
         for (on, fault) in [(lost, Fault::LostWrites), (torn, Fault::TornWrites)] {
             if on && doubtful {
                 self.report.faults.fired(fault);

@@ -1,10 +1,11 @@
-//! Another cluster's member at a member's address: instead of it, in the middle of its streams, or
-//! only its cluster's id in the mouth of somebody who is known. It has a core, a log and a store of
-//! its own, and is alive: it leads its cluster and has written.
+//! Puts a member of another cluster at a member's address, either while that member is down or in
+//! the middle of its streams. Also tests a known peer that presents another cluster's ID. The
+//! foreign member is fully running: it has its own core, WAL and store, leads its cluster, and has
+//! written data.
 //!
-//! What must hold: refused on both sides, before any Raft message is stepped, with both ids told;
-//! no term, vote, log, membership or data changes on either side; when the right member is back,
-//! it is taken (the end of every seed).
+//! Both sides must refuse the connection and report both IDs, before any Raft message is stepped.
+//! No term, vote, log, membership or data may change on either side. The final checks verify that
+//! the right member is accepted when it returns.
 
 use crate::faults::Fault;
 use crate::lab::Lab;
@@ -22,18 +23,18 @@ use quorate::transport::frame::{decode_greeting, encode_peer_frame};
 use quorate::types::prng::Prng;
 use quorate::types::{GroupId, Incarnation, LogIndex, Message, MessageBody, Term};
 
-/// A living member of another cluster.
+/// A running member of another cluster.
 pub struct Foreign {
     pub lab: Lab,
     pub disk: MemDisk,
     pub birth: Birth,
     pub incarnation: Incarnation,
-    /// What put it there.
+    /// The fault that created this member.
     pub by: Fault,
 }
 
 impl World {
-    /// A cluster of one, at the address and under the id of member `m`.
+    /// Starts a foreign one-member cluster with the address and member ID of member `m`.
     pub(super) fn found_foreign(
         &mut self,
         m: usize,
@@ -70,7 +71,7 @@ impl World {
         Ok(Some(Foreign { lab, disk, birth, incarnation, by }))
     }
 
-    /// A member goes down, and a member of another cluster answers at its address and dials.
+    /// Crashes a member, and lets a member of another cluster answer and dial from its address.
     pub(super) fn foreign_peer(&mut self, m: usize, for_us: u64) -> Checked {
         if self.slots[m].live.is_none() || self.slots[m].wiped {
             return Ok(());
@@ -79,8 +80,8 @@ impl World {
         self.put_in_place(m, Fault::ForeignPeer)
     }
 
-    /// The process after an address changes while its streams stand and messages are on their
-    /// way; the right one is back a moment later.
+    /// Replaces a member's process with a foreign one while its streams are open and messages are
+    /// in flight. The right member returns after `for_us`.
     pub(super) fn switch_in_mid_stream(&mut self, m: usize, for_us: u64) -> Checked {
         let slot = &mut self.slots[m];
         if slot.live.is_none() || slot.wiped || slot.sabotaged.is_some() {
@@ -103,17 +104,20 @@ impl World {
         Ok(())
     }
 
-    /// A member and the foreign one at `at` meet, both ways.
+    /// Lets `member` and the foreign member in slot `at` dial each other, and checks that both
+    /// refuse.
     pub(super) fn meet_foreign(&mut self, member: usize, at: usize) -> Checked {
         self.report.trace.word(1 + at as u64);
-        // By its own clock: after a freeze of minutes true time is seconds ahead of a slow one.
+        // Use the member's own clock. After a freeze of minutes, a slow clock is seconds behind
+        // true time.
         let now_ms = self.slots[member].now_ms(self.now_us);
         let Some(foreign) = self.chaos.foreign.get(&at) else { return Ok(()) };
         let Some(live) = self.slots[member].live.as_mut() else { return Ok(()) };
         if let Err(why) = strangers(live, foreign.lab.live(0)) {
             return broken!("foreign-heard", format!("member {member}, foreigner at {at}: {why}"));
         }
-        // Behind the handshake stands the core, which knows whose directory its peer has.
+        // The core is a second defense behind the handshake: it must refuse a frame with the wrong
+        // incarnation.
         let (node, here) = (foreign.birth.node, live.identity().node);
         if live.bound(node).is_some() {
             let message = Message {
@@ -138,8 +142,8 @@ impl World {
         Ok(())
     }
 
-    /// What was on its way on a stream of the old process reaches the new one: no stream of its
-    /// own begins with it.
+    /// Delivers a frame from the old process's stream to the foreign process, and checks that it
+    /// cannot be taken for the start of a stream.
     pub fn stray(&mut self, to: usize, what: &NodeMessage) -> Checked {
         let Some(foreign) = self.chaos.foreign.get(&to) else { return Ok(()) };
         let frame = match what {
@@ -162,8 +166,9 @@ impl World {
         Ok(())
     }
 
-    /// Somebody speaks to the member with another cluster's id. Clients' requests carry none (as
-    /// etcd's do not), so this is whoever passes requests on: a peer, on either kind of stream.
+    /// Checks that the member refuses another cluster's ID, impostors and impossible terms. As in
+    /// etcd, client requests carry no cluster ID, so the ID comes from a peer, on either kind of
+    /// stream.
     pub(super) fn old_client_id(&mut self, m: usize) -> Checked {
         let Some(live) = self.slots[m].live.as_ref() else { return Ok(()) };
         if self.slots[m].wiped {
@@ -184,7 +189,7 @@ impl World {
         Ok(())
     }
 
-    /// A member speaks of terms that no election can have reached.
+    /// Checks that the member ignores peers' messages with terms that no election can have reached.
     fn member_that_lies(&mut self, m: usize) -> Checked {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);

@@ -1,4 +1,4 @@
-//! Identity within the cluster: wiped disks, and who may shake hands with whom.
+//! Member identity within the cluster: wiped disks, and the checks on handshakes.
 
 use crate::conf::is_quorum;
 use crate::faults::Fault;
@@ -13,8 +13,8 @@ use quorate::transport::Refusal;
 use quorate::types::{GroupId, Incarnation};
 
 impl World {
-    /// A member's disk is replaced by an empty one. Only when every other member has bound its
-    /// data directory, and only while a majority keeps its disks.
+    /// Replaces a member's disk with an empty one, but only if every other member has recorded its
+    /// incarnation and a quorum keeps its disks.
     pub(super) fn wipe(&mut self, m: usize) -> Checked {
         let lost = |id| {
             self.slots
@@ -24,7 +24,7 @@ impl World {
         let node = self.slots[m].node;
         let confs = self.active_confs();
         let borne = confs.iter().all(|conf| is_quorum(conf, |id| id != node && !lost(id)))
-            // A member that the others do not know, or no longer, is another story.
+            // A member that the others do not know yet, or are removing, is a different case.
             && self.chaos.roster.root.members.contains_key(&node)
             && !self.chaos.roster.root.departing().contains(&node);
         if !borne || self.slots[m].live.is_none() {
@@ -32,8 +32,8 @@ impl World {
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
         let Some(bound_at) = self.chaos.roster.bound_at(node, incarnation) else { return Ok(()) };
-        // Not only known: a member that is started again knows what its checkpoints hold, and of
-        // the rest only that a leader says it is committed.
+        // The binding must be checkpointed. A restarted member knows only what its checkpoints
+        // hold, until a leader tells it that the rest is committed.
         let known = (0..self.slots.len()).filter(|o| *o != m).all(|o| {
             let slot = &self.slots[o];
             slot.wiped
@@ -59,7 +59,8 @@ impl World {
         Ok(())
     }
 
-    /// A member that the cluster does not know yet asks who is in it, all that it reaches.
+    /// Lets a member that is not yet bound to its data directory learn the membership from every
+    /// peer that it can reach.
     fn ask_around(&mut self, m: usize) {
         if self.slots[m].live.as_ref().is_none_or(|live| live.is_bound()) {
             return;
@@ -73,7 +74,7 @@ impl World {
         }
     }
 
-    /// Whether there is a connection, or one can be made.
+    /// Returns whether `from` is connected to `to`, after attempting a handshake if necessary.
     pub fn connect(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         let processes = (self.slots[from].process, self.slots[to].process);
         if self.slots[to].live.is_some() && self.net.connected(from, to, processes) {
@@ -112,11 +113,11 @@ impl World {
         let (a, b) = (self.slots[from].node, self.slots[to].node);
         match verdicts {
             (None, None) => {
-                // Who has just joined has heard of no binding yet.
+                // A member that has just joined knows no other member's incarnation yet.
                 let knows_nothing = |m: usize| self.slots[m].wiped || !self.slots[m].settled;
                 if wiped && knows_nothing(from) && knows_nothing(to) {
-                    // Neither can know better, and together they are no quorum: what they would
-                    // say to each other is left out.
+                    // Neither member can detect the wipe, and together they are not a quorum, so
+                    // skip the connection.
                     return Ok(false);
                 }
                 if wiped {
@@ -143,7 +144,8 @@ impl World {
                 let unknown =
                     |why: &Option<Refusal>| matches!(why, Some(Refusal::UnknownMember { .. }));
                 if unknown(&here) || unknown(&there) {
-                    // One has not applied yet that the other belongs here, and cannot be shown.
+                    // One member has not yet applied the other's addition, and the other cannot
+                    // prove it.
                     return Ok(false);
                 }
                 for (m, why) in [(from, &there), (to, &here)] {
@@ -152,8 +154,9 @@ impl World {
                         return Ok(false);
                     }
                 }
-                // Who has been removed is told so, and by whom. It ends by itself once most of those it knows
-                // say so. Where they are gone it only warns, and in the calm an operator reads that.
+                // A removed member learns of its removal from the refusal, and stops once most of
+                // its known peers agree. If those peers are gone it only logs a warning, and after
+                // the fault phase an operator acts on that.
                 let mut told = false;
                 for (m, why, by) in [(from, &there, b), (to, &here, a)] {
                     if let Some(Refusal::RemovedMember { .. }) = why {
@@ -178,7 +181,8 @@ impl World {
                     );
                 }
                 self.report.faults.mattered(Fault::Wipe);
-                // In the same way a member stops that is told that its id belongs to another data directory.
+                // Likewise, a member stops when its peers say that its ID is bound to another data
+                // directory.
                 for (m, why, by) in [(from, there, b), (to, here, a)] {
                     if let Some(Refusal::IncarnationMismatch { .. }) = why
                         && (self.live(m).is_refused_by(by) || !self.chaos.is_on)

@@ -1,9 +1,9 @@
-//! The seed's cluster does not begin with nothing: its members were restored from what another one
-//! had. After that the seed goes on as ever, under all rules, with keys and versions of before, leases
-//! that still have to end, compactions that were left undone, and users.
+//! Starts the run with members that were restored from another cluster's backup. The run then
+//! continues under all invariants, with inherited keys, versions, users, unexpired leases and
+//! unfinished compactions.
 //!
-//! The other cluster is one member beside the world (`lab`). What it has applied is folded through the
-//! reference model, and the history goes on from there.
+//! The other cluster is a single member in a `Lab`. Its applied entries are fed to the reference
+//! model, and the history continues from that state.
 
 use super::restored::{Open, SNAPSHOT, opened, restore_config, restore_somehow, save};
 use crate::ages;
@@ -30,16 +30,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 const WRITES: u64 = 80;
-/// The number of the client that made them; the seed's own have smaller ones.
+/// ID of the client that writes to the old cluster. The run's own clients have smaller IDs.
 const WRITER: u64 = 90;
 
 /// What the members are restored from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum From {
     Snapshot,
-    /// The `snap/db` of a member that was restored itself.
+    /// The `snap/db` of a member that was itself restored.
     Store,
-    /// A snapshot, and what happened after it.
+    /// A snapshot and the changes after it, as in a continuous backup.
     Series,
 }
 
@@ -51,7 +51,7 @@ impl World {
         self.report.faults.fired(Fault::Inherited);
         let plan = self.plan.clone();
         let mut draws = plan.stream("inherited");
-        // A series is group 1's, and compactions are not in it.
+        // A series covers only the root group, and does not record compactions.
         let has_series = plan.groups == 1 && ages::retention_ms(&plan).is_none();
         let from = match draws.below(3) {
             0 => From::Store,
@@ -110,9 +110,9 @@ impl World {
     }
 }
 
-/// What another cluster has left.
+/// The backup of the old cluster, with the models of its state.
 struct Past {
-    /// A snapshot or a store.
+    /// A disk with a snapshot or a store file.
     base: MemDisk,
     after: Changes,
     models: BTreeMap<GroupId, Model>,
@@ -120,7 +120,7 @@ struct Past {
 
 fn live_before(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String> {
     let mut plan = plan.clone();
-    // Its alarms would be about a member that nobody knows.
+    // Disable the quota, because its alarms would name a member that the new cluster does not know.
     plan.quota_bytes = 0;
     let groups: Vec<GroupId> = (1..=plan.groups).map(GroupId).collect();
     let (node, peer_urls) = (NodeId(0x99), vec!["http://before:2380".to_owned()]);
@@ -151,7 +151,7 @@ fn live_before(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String
             break;
         }
         let group = groups[draws.below(groups.len() as u64) as usize];
-        // What is refused is refused; but there must be an answer.
+        // The write may be refused, but it must get a response.
         let _ = lab.write(0, group, writer.any_write(&plan, group, n >= early))?;
         past.hear(&mut lab, &mut writer);
     }
@@ -168,7 +168,7 @@ fn live_before(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String
 }
 
 impl Past {
-    /// Folds what was applied through the models.
+    /// Applies the old cluster's newly applied entries to the models.
     fn hear(&mut self, lab: &mut Lab, writer: &mut Client) {
         for (group, entry) in std::mem::take(&mut lab.applied) {
             if entry.kind != EntryKind::Command {
@@ -185,7 +185,7 @@ impl Past {
     }
 }
 
-/// What a continuous backup has seen since `after`.
+/// Returns the changes that a continuous backup would have recorded after revision `after`.
 fn changes(model: &Model, after: i64) -> Changes {
     let alive: BTreeMap<LeaseId, i64> = model.lease_ttls().collect();
     let mut leases = alive.clone();
@@ -196,7 +196,7 @@ fn changes(model: &Model, after: i64) -> Changes {
             pair.value = kv.value.clone();
             (pair.create_revision, pair.mod_revision) = (kv.create_revision, kv.mod_revision);
             (pair.version, pair.lease) = (kv.version, kv.lease.0);
-            // Of one that has ended meanwhile only the id is needed.
+            // For a lease that has ended since, only the ID matters.
             leases.entry(kv.lease).or_insert(1);
         }
         let key = backup::revision_key(revision, sub as i64, is_delete);

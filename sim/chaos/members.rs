@@ -1,9 +1,9 @@
-//! Who is in the cluster: members and groups that come and go under load.
+//! Adds and removes members and groups under load.
 //!
-//! One change is under way at a time, or the same one asked of two members at once: what two
-//! different ones may do to a quorum together is an operator's folly and not a member's fault.
-//! Nothing is begun that would leave the cluster without a quorum of members that can still come
-//! back; everything else may be asked for in the middle of any other disturbance.
+//! Only one change is in progress at a time, although it may be sent to two members. Losing a
+//! quorum through two different concurrent changes would be an operator error, not a product bug.
+//! No change is started that would leave the cluster without a quorum of recoverable members. Any
+//! other change may be requested during any fault.
 
 use crate::ages;
 use crate::conf::{changed, is_quorum};
@@ -24,38 +24,41 @@ use quorate::types::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Tokens of the nemesis' own requests begin here; clients' calls are far below.
+/// First token of the nemesis' own requests. Clients' tokens are far smaller.
 const TOKENS: u64 = 1 << 40;
-/// Voters at most: two more than the largest cluster begins with would only be slower.
+/// Maximum number of voters. A larger cluster would only make the run slower.
 const VOTERS_MAX: usize = 7;
-/// Members that a seed ever has. The other slots are for changes that are committed late.
+/// No member is added once a run has had this many. The remaining slots are for additions that
+/// commit late.
 const MEMBERS_MAX: usize = 8;
-/// Groups created in one seed.
+/// Maximum number of groups created in one run.
 const CREATED_MAX: u64 = 3;
 
+/// A membership change that the nemesis has requested.
 #[derive(Debug)]
 struct Asked {
     fault: Fault,
     tokens: Vec<Token>,
-    /// What it does to a configuration.
+    /// The change's effect on a Raft configuration.
     change: ConfChange,
-    /// Somebody was told that it is done; somebody, that nobody knows.
+    /// `done`: some request succeeded. `unsure`: some request ended with an unknown outcome.
     done: bool,
     unsure: bool,
     until_us: u64,
 }
 
-/// What is known from outside about the membership, and what is being done to it.
+/// The simulator's view of the membership, and the change in progress.
 pub struct Roster {
     rng: Prng,
     /// The newest membership that any member has applied.
     pub root: Arc<RootState>,
     pub index: LogIndex,
-    /// The membership after each entry at which somebody told it.
+    /// The root state that members reported after each index, with the first member that reported
+    /// it.
     told: BTreeMap<LogIndex, (Arc<RootState>, NodeId)>,
     asked: Option<Asked>,
-    /// Newcomers that have been asked for: each needs a slot if its change is committed after
-    /// all, which may be minutes after whoever asked has given up.
+    /// New members whose addition was requested. Each needs a slot if its change commits, which may
+    /// happen minutes after the request timed out.
     expected: BTreeSet<NodeId>,
     tokens: u64,
     urls: u64,
@@ -77,29 +80,29 @@ impl Roster {
         }
     }
 
-    /// The membership has become this one after the entry at `index`, and no log says so.
+    /// Resets the membership to `root` as of `index`, for a change that no log entry records.
     pub fn begins_anew(&mut self, index: LogIndex, root: Arc<RootState>) {
         self.told.clear();
         (self.index, self.root, self.asked) = (index, root, None);
     }
 
-    /// Groups that exist, as the newest catalogue has it.
+    /// Returns the groups in the latest catalogue, including the root group.
     pub fn groups(&self) -> Vec<GroupId> {
         std::iter::once(GroupId::ROOT).chain(self.root.catalogue.groups.keys().copied()).collect()
     }
 
-    /// Of these, those that are not suspended.
+    /// Returns the groups that are serving, which excludes suspended ones.
     pub fn served(&self) -> Vec<GroupId> {
         let is_served = |group: &GroupId| self.root.catalogue.phase(*group) == Phase::Serving;
         self.groups().into_iter().filter(is_served).collect()
     }
 
-    /// What is agreed now.
+    /// Returns the latest committed root state.
     pub fn root(&self) -> &RootState {
         &self.root
     }
 
-    /// Behind which entry of group 1 the data directory was bound to the member, at the latest.
+    /// Returns an index of the root group by which `node` had been bound to `incarnation`.
     pub fn bound_at(&self, node: NodeId, incarnation: Incarnation) -> Option<LogIndex> {
         let binds = |root: &RootState| {
             root.members.get(&node).is_some_and(|m| m.incarnation == Some(incarnation))
@@ -107,7 +110,7 @@ impl Roster {
         self.told.iter().find(|(_, (root, _))| binds(root)).map(|(index, _)| *index)
     }
 
-    /// What every group's configuration will come to, by the membership.
+    /// Returns the configuration that every group will converge to, given the current membership.
     pub(super) fn wanted(&self) -> ConfState {
         let departing = self.root.departing();
         let mut conf = ConfState::default();
@@ -120,7 +123,8 @@ impl Roster {
 }
 
 impl World {
-    /// The entry at `index` has changed the configuration of a group.
+    /// Checks a group's configuration change at `index`. It must not remove a member that was never
+    /// departing, or add a removed one back.
     pub fn on_conf_change(&self, group: GroupId, index: LogIndex, change: &ConfChange) -> Checked {
         let Roster { root, told, .. } = &self.chaos.roster;
         if root.catalogue.groups.get(&group).is_none_or(|listed| listed.placement.is_some()) {
@@ -143,8 +147,8 @@ impl World {
         Ok(())
     }
 
-    /// A member tells the membership after an entry of group 1: all members agree about it, and
-    /// whoever is new in it gets a slot.
+    /// Checks that all members report the same root state after `index`, and registers new groups
+    /// and members.
     pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<RootState>) -> Checked {
         let node = self.slots[m].node;
         let (old, who) =
@@ -204,8 +208,8 @@ impl World {
             if self.chaos.is_on && self.service.phase.is_none() {
                 self.power_may_fail_at_birth(m);
             }
-            // At once, after a while, or not before everything has healed. A change that was still
-            // on its way at the healing must not wait for it: it has been.
+            // The new member starts immediately, after a while, or only at the healing. If the
+            // change commits after the healing, the last option no longer applies.
             let mut rng = self.plan.stream(&format!("join-{m}"));
             let delay = match rng.below(4) {
                 0 if self.chaos.is_on => self.plan.chaos_us * 2,
@@ -223,7 +227,7 @@ impl World {
         self.chaos.roster.groups()
     }
 
-    /// One of the groups that exist.
+    /// Picks a random existing group.
     pub(super) fn some_group(&mut self) -> GroupId {
         let draw = self.chaos.details.next_u64();
         self.group_by(draw)
@@ -233,12 +237,12 @@ impl World {
         groups[(draw % groups.len() as u64) as usize]
     }
 
-    /// No change is under way that somebody has asked for.
+    /// Returns whether no requested membership change is in progress.
     pub fn is_membership_quiet(&self) -> bool {
         self.asked().is_none()
     }
 
-    /// Ends a joint configuration that does not end by itself.
+    /// Asks the cluster to leave a joint configuration that it would not leave automatically.
     pub fn leave_joint(&mut self) {
         let conf = self.judges.safety.confs.newest(GroupId::ROOT);
         if conf.is_joint() && !conf.auto_leave {
@@ -247,7 +251,8 @@ impl World {
         }
     }
 
-    /// A removed member has nobody to speak to, but its streams dial on; it is told why they fail.
+    /// Lets member `m` dial all running members. A removed member sends no messages, but its
+    /// transport keeps dialing and so learns why it is refused.
     pub fn dial_everybody(&mut self, m: usize) -> Checked {
         for other in 0..self.slots.len() {
             if other != m && self.slots[m].live.is_some() && self.slots[other].live.is_some() {
@@ -257,12 +262,12 @@ impl World {
         Ok(())
     }
 
-    /// A member that has the state of every group.
+    /// Returns whether `m` is a current member that has the state of all its groups.
     pub fn is_whole_member(&self, m: usize) -> bool {
         self.is_member(m) && self.slots[m].settled
     }
 
-    /// Whether members and groups are those that the seed began with.
+    /// Returns whether the members and groups are still those that the run began with.
     pub(super) fn is_as_founded(&self) -> bool {
         let root = &self.chaos.roster.root;
         self.slots.len() == self.plan.members
@@ -286,8 +291,8 @@ impl World {
         self.chaos.roster.root.removed.contains(&self.slots[m].node)
     }
 
-    /// Every configuration that some group acts on, or will when a change that was asked for
-    /// comes through.
+    /// Returns every configuration that some group uses now, or will use if the requested change
+    /// commits.
     pub fn active_confs(&self) -> Vec<ConfState> {
         let mut all: Vec<ConfState> =
             self.groups().into_iter().flat_map(|g| self.judges.safety.confs.active(g)).collect();
@@ -296,7 +301,7 @@ impl World {
             let more: Vec<ConfState> =
                 all.iter().map(|conf| changed(conf, &asked.change)).collect();
             targets.push(changed(&targets[0], &asked.change));
-            // The further groups let go of who is removed before anybody new comes.
+            // Non-root groups drop removed members before they add new ones.
             targets.push(without(&targets[0], &asked.change));
             targets.extend(more);
         }
@@ -304,8 +309,8 @@ impl World {
         all
     }
 
-    /// The change under way, if it may still come to something: whoever asked has given up, and
-    /// yet it may lie in a log for as long as no quorum is there to commit it.
+    /// Returns the requested change, if it may still commit. Even after the request has timed out,
+    /// the change can stay in a log for as long as there is no quorum to commit it.
     fn asked(&self) -> Option<&Asked> {
         let asked = self.chaos.roster.asked.as_ref()?;
         (self.now_us < asked.until_us || self.change_is_in_a_log()).then_some(asked)
@@ -323,7 +328,8 @@ impl World {
         self.judges.safety.changes.is_open(GroupId::ROOT, applied, counts)
     }
 
-    /// Whether a quorum of what `change` leads to can still come back.
+    /// Returns whether every configuration that `change` passes through has a quorum of recoverable
+    /// members.
     fn is_bearable(&self, change: &ConfChange) -> bool {
         let able = |id: NodeId| {
             self.chaos.roster.root.members.get(&id).is_none_or(|_| {
@@ -339,7 +345,7 @@ impl World {
         is_quorum(&conf, able) && is_quorum(&alone, able) && is_quorum(&meanwhile, able)
     }
 
-    /// Asks the leader, or anybody, for a change; now and then two members at once.
+    /// Sends a membership change to the leader or a random member, and sometimes sends it twice.
     fn ask_change(&mut self, fault: Fault, change: MembershipChange, conf: ConfChange) {
         if !self.is_bearable(&conf) {
             return;
@@ -356,7 +362,7 @@ impl World {
         };
         let mut asked = vec![first];
         if self.plan.on(Fault::AskedTwice) && draw >> 33 & 1 == 0 {
-            // The same member twice, or two of them.
+            // The second request may go to the same member or to another.
             asked.push(any);
             self.report.faults.fired(Fault::AskedTwice);
         }
@@ -364,7 +370,7 @@ impl World {
         self.note(|| format!("{asked:?} asked to change the membership: {change:?}"));
         let mut tokens = Vec::new();
         for (nth, m) in asked.into_iter().enumerate() {
-            // The second question may come when the leader that took the first is gone already.
+            // The second request may arrive after the leader that accepted the first is gone.
             let delay = match nth {
                 0 => 1,
                 _ => {
@@ -386,7 +392,7 @@ impl World {
         self.chaos.roster.asked = Some(Asked { fault, tokens, change, done, unsure, until_us });
     }
 
-    /// An answer to one of the nemesis' own requests.
+    /// Handles the response to one of the nemesis' membership requests.
     pub fn change_answered(&mut self, token: Token, result: &Result<Answer, ApiError>) {
         let Some(asked) = self.chaos.roster.asked.as_mut() else { return };
         let Some(at) = asked.tokens.iter().position(|t| *t == token) else { return };
@@ -394,7 +400,7 @@ impl World {
         let fault = asked.fault;
         match result {
             Ok(_) => self.report.faults.mattered(fault),
-            // It was done already, or refused: the second of two questions.
+            // The duplicate request was refused, or found the change already made.
             Err(_) if self.plan.on(Fault::AskedTwice) => {
                 self.report.faults.mattered(Fault::AskedTwice)
             }
@@ -402,7 +408,7 @@ impl World {
         }
         asked.done |= result.is_ok();
         asked.unsure |= result.as_ref().is_err_and(is_unsure);
-        // As long as one of two answers was unsure, the change may come yet.
+        // If any request had an unknown outcome, the change may still commit.
         if asked.tokens.is_empty() && (asked.done || !asked.unsure) {
             if !asked.done {
                 let refused: Vec<NodeId> = asked.change.changes.iter().map(|s| s.1).collect();
@@ -412,7 +418,7 @@ impl World {
         }
     }
 
-    /// Carries one of the acts on members and groups out.
+    /// Carries out an `Act::Members`.
     pub(super) fn change_members(&mut self, fault: Fault, draw: u64) {
         self.chaos.roster.rng = Prng::new(draw);
         if fault == Fault::GroupMove {
@@ -446,7 +452,7 @@ impl World {
                 let lives = || self.slots.iter().filter_map(|slot| slot.live.as_ref());
                 let mut moving = groups.clone();
                 moving.retain(|group| lives().any(|live| live.moves_state(*group)));
-                // What is on its way is worth more than what rests.
+                // Prefer groups whose snapshot is being transferred.
                 if !moving.is_empty() && self.chaos.roster.rng.chance(2, 3) {
                     groups = moving;
                 }
@@ -454,7 +460,8 @@ impl World {
                     let at = self.chaos.roster.rng.below(groups.len() as u64) as usize;
                     let group = groups[at];
                     let delay = 1 + self.somebody_returns(group);
-                    // At once, or by way of the time in which it could be called back.
+                    // Destroy the keyspace immediately, or delete it so that it is destroyed after
+                    // the grace period.
                     let command = match self.chaos.roster.rng.chance(1, 2) {
                         true => RootCommand::DestroyKeyspace { group, only_in: None },
                         false => in_phase(group, Phase::Deleted),
@@ -487,7 +494,7 @@ impl World {
         }
     }
 
-    /// A joint configuration that stays until it is left.
+    /// Requests a joint configuration that the cluster does not leave automatically.
     pub(super) fn enter_joint(&mut self, draw: u64) {
         self.chaos.roster.rng = Prng::new(draw);
         let Some(old) = self.some_member() else { return };
@@ -519,7 +526,7 @@ impl World {
         self.add(fault, false);
     }
 
-    /// Any member, a dead one rather than others.
+    /// Picks a random member, preferring one that is gone.
     fn some_member(&mut self) -> Option<NodeId> {
         let ids: Vec<NodeId> = self.chaos.roster.root.members.keys().copied().collect();
         let draw = self.chaos.roster.rng.next_u64();
@@ -529,7 +536,8 @@ impl World {
         first_dead.or_else(|| ids.get((draw % ids.len().max(1) as u64) as usize).copied())
     }
 
-    /// A new member's addresses, the second from which its id comes, and the id.
+    /// Returns a new member's peer URLs, the time in seconds that its ID is derived from, and the
+    /// ID.
     fn newcomer(&mut self) -> Option<(Vec<String>, u64, NodeId)> {
         let slots = self.slots.len();
         let all_taken =
@@ -559,9 +567,9 @@ impl World {
         }
     }
 
-    /// Several members at once: one comes and one goes, or whatever is drawn.
+    /// Requests a joint change, which replaces one member or combines random changes.
     fn joint(&mut self, fault: Fault) {
-        // One that was entered and does not end by itself is ended first.
+        // Leave any current joint configuration first.
         if self.judges.safety.confs.newest(GroupId::ROOT).is_joint() {
             let change = MembershipChange::LeaveJoint;
             return self.ask_change(fault, change, ConfChange::default());
@@ -605,8 +613,8 @@ impl World {
         }
     }
 
-    /// Now and then, in a seed with crashes, a member that does not lead the group goes for a
-    /// while, so that it needs the group's state when it comes back. About when that is, from now.
+    /// In seeds with crashes, sometimes crashes a follower of the group, so that it needs a
+    /// snapshot when it returns. Returns the approximate time until then, or 0.
     fn somebody_returns(&mut self, group: GroupId) -> u64 {
         let draw = self.chaos.roster.rng.next_u64();
         let others: Vec<usize> =
@@ -620,15 +628,15 @@ impl World {
         away + self.chaos.roster.rng.below(4 * self.plan.tick_us)
     }
 
-    /// After the healing every keyspace serves again, or is gone: what the chaos has asked for last may have
-    /// been lost, or come through only now.
+    /// Resumes all suspended keyspaces after the healing, and waits until each keyspace is serving
+    /// or destroyed. The nemesis' last requests may have been lost, or may commit only now.
     pub fn call_back(&mut self, bound_us: u64) -> Checked {
         let fired = &self.report.faults.0;
         if ![Fault::GroupSuspend, Fault::GroupDestroy].iter().any(|fault| fired.contains_key(fault))
         {
             return Ok(());
         }
-        // As long as a request can be on its way.
+        // Wait for the longest time that a request can be in flight.
         self.run_until(self.now_us + 5 * SECOND + 2 * self.plan.election_us())?;
         let end = self.now_us + bound_us + self.plan.deleted_grace_us();
         loop {
@@ -659,7 +667,7 @@ impl World {
         self.tell_after(delay, m, Action::ProposeRoot { token, command });
     }
 
-    /// Every member is stopped in order and started again, one after the other.
+    /// Gracefully stops and restarts every member, one after the other.
     fn rolling_restart(&mut self) {
         self.report.faults.fired(Fault::RollingRestart);
         let gap = self.plan.election_us() * 2;
@@ -669,7 +677,7 @@ impl World {
         }
     }
 
-    /// A removed member is started again on its old disk.
+    /// Restarts a removed member on its old disk.
     fn removed_returns(&mut self) {
         let gone = |m: &usize| self.slots[*m].condition == Condition::Gone(Gone::Removed);
         let Some(m) = (0..self.slots.len()).find(gone) else { return };
@@ -680,7 +688,7 @@ impl World {
     }
 }
 
-/// The configuration without those whom the change removes.
+/// Returns the voters of `conf` without the members that `change` removes.
 fn without(conf: &ConfState, change: &ConfChange) -> ConfState {
     let goes = |id: &NodeId| change.changes.contains(&(ConfChangeKind::Remove, *id));
     let mut voters = conf.voters.clone();
@@ -696,7 +704,7 @@ fn one(kind: ConfChangeKind, id: NodeId) -> ConfChange {
     ConfChange { changes: vec![(kind, id)], ..ConfChange::default() }
 }
 
-/// Whether the change may still come through after this answer.
+/// Returns whether a change may still commit after this error.
 fn is_unsure(error: &ApiError) -> bool {
     matches!(
         error,

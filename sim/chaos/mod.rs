@@ -1,6 +1,7 @@
-//! The nemesis' hand: how each act is carried out, and what is demanded while it lasts.
+//! Carries out the nemesis' acts, and tracks the liveness that is required meanwhile.
 //!
-//! One file per kind of disturbance; each opens with what it may do and what must hold meanwhile.
+//! Each file implements one kind of fault, and begins by saying what the fault does and which
+//! invariants must hold during it.
 
 mod alone;
 mod damage;
@@ -36,40 +37,40 @@ use quorate::types::GroupId;
 use quorate::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A stretch of time with a promise of its own; the nemesis rests meanwhile.
+/// A period with its own liveness requirement, during which the nemesis injects no other faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// As many members are down as the cluster must bear: service resumes and goes on.
+    /// As many members are down as the cluster can tolerate. Service must resume and continue.
     Edge,
-    /// One more: nothing may be answered.
+    /// The quorum is lost. No call that needs one may be answered.
     Loss,
-    /// They are back: service resumes.
+    /// The members are back after a quorum loss. Service must resume.
     Resume,
 }
 
-/// What disturbs the cluster.
+/// The state of fault injection.
 pub struct Chaos {
     pub nemesis: Nemesis,
     pub roster: Roster,
     upgrades: upgrade::Upgrades,
-    /// The details of the newest act, and of what follows from it.
+    /// Generator for the details of the latest act and its consequences.
     pub details: Prng,
     pub is_on: bool,
-    /// Earlier than planned.
+    /// The time at which the fault phase ends early, or `u64::MAX`.
     pub ends_us: u64,
-    /// Member addresses at which somebody else answers.
+    /// Members of other clusters, by the slot whose address they have taken.
     pub foreign: BTreeMap<usize, Foreign>,
-    /// What a member's disk held when it was last copied.
+    /// The last copy of each member's disk, for the `older-store` fault.
     pub older: BTreeMap<usize, MemDisk>,
-    /// The newest leadership that was asked to move, and where to.
+    /// The group and target member of the latest leadership transfer request.
     pub transfer: Option<(GroupId, usize)>,
-    /// Copies of messages by the member that has to lead before they arrive.
+    /// Copies of messages, by the receiver that must become leader before they arrive.
     pub kept: BTreeMap<usize, Vec<Kept>>,
-    /// How long everybody stood still since this was looked at last.
+    /// Time spent in `freeze-all` that has not yet been added to the fault phase.
     pub frozen_us: u64,
-    /// How long since the beginning.
+    /// Total time spent in `freeze-all` during the run.
     pub frozen_in_all_us: u64,
-    /// Until then everybody stands still, the nemesis and those who would start included.
+    /// End of the current `freeze-all`, which also delays the nemesis and restarts.
     pub frozen_until_us: u64,
 }
 
@@ -93,25 +94,25 @@ impl Chaos {
     }
 }
 
-/// What is demanded of the cluster for a while, and who has asked it for anything.
+/// The current liveness requirement, and the calls that count toward it.
 #[derive(Default)]
 pub struct Service {
     pub phase: Option<Phase>,
-    /// Calls that began where a member knew their keyspace to be suspended.
+    /// Calls that reached a member that knew their keyspace to be suspended.
     pub closed: BTreeSet<CallId>,
     pub began_us: u64,
     pub ends_us: u64,
-    /// Answered calls per group that had begun in it.
+    /// Number of answered calls per group that began in this period.
     pub acks: BTreeMap<GroupId, u64>,
-    /// Of these, groups that have taken a write.
+    /// The groups that have accepted a write in this period.
     pub wrote: BTreeSet<GroupId>,
-    /// Writes by their values that count as taken when they are committed and their client has
-    /// heard something, if only that it took too long: (committed, heard).
+    /// Probe writes by group and value, as (committed, answered). A probe counts as accepted once
+    /// it is committed and its client has any response, even a timeout.
     pub probes: BTreeMap<(GroupId, Bytes), (bool, bool)>,
     pub groups: Vec<GroupId>,
-    /// Groups that were asked when the promise was due, and early enough for an answer.
+    /// Groups that got a call after service was due, and early enough to answer it.
     pub asked: BTreeSet<GroupId>,
-    /// The same of writes that nothing but a lack of service can refuse.
+    /// Groups in `asked` that got a write that only unavailability can fail.
     pub asked_write: BTreeSet<GroupId>,
 }
 
@@ -134,9 +135,9 @@ impl World {
         self.carry_out(act)
     }
 
-    /// The rest of an act that takes its time.
+    /// Carries out a delayed part of an act.
     pub fn go_on(&mut self, act: Act) -> Checked {
-        // What only ends something happens in any case; nothing else disturbs a phase.
+        // Acts that only end a fault always run. No other act may disturb a `Phase`.
         let always = matches!(act, Act::Silence { .. } | Act::SpaceBack { .. });
         if self.chaos.is_on && self.service.phase.is_none() || always {
             return self.carry_out(act);
@@ -146,7 +147,7 @@ impl World {
 
     fn carry_out(&mut self, act: Act) -> Checked {
         match act {
-            // About members that are whole: one that is still joining, or has been removed, is not.
+            // These acts need a full member, not one that is still joining or was removed.
             Act::OldId { member }
             | Act::OtherClusterDir { member }
             | Act::OtherMemberDir { member, .. }
@@ -157,7 +158,7 @@ impl World {
             | Act::Damage { member, .. }
                 if !self.is_whole_member(member) => {}
             Act::OtherMemberDir { of, .. } if !self.is_whole_member(of) => {}
-            // A restored cluster is compared with what the seed founded.
+            // The restored cluster is compared with the initial members and groups.
             Act::Restored { .. } if !self.is_as_founded() => {}
             Act::Heal => self.net.heal(),
             Act::Partition { side } => self.partition(side),
@@ -227,7 +228,7 @@ impl World {
         Ok(())
     }
 
-    /// Who leads the group in the newest term, as the members see it.
+    /// Returns the member that claims to lead the group in the highest term.
     pub fn leader_of(&self, group: GroupId) -> Option<usize> {
         let leads = |m: &usize| {
             let live = self.slots[*m].live.as_ref()?;

@@ -1,8 +1,10 @@
-//! Keyspaces that live on some members only: an operator pins them, changes their copies, drains members and
-//! puts them into zones, while members are away for so long that they count as lost.
+//! Moves keyspaces that are replicated on only some members. An operator pins them, changes their
+//! replica counts, drains members and assigns zones, while members stay down long enough to count
+//! as lost.
 //!
-//! What must hold: no replica is ended that its group still counts on; in the calm every keyspace comes to where
-//! it should be and nothing of it is left elsewhere; the copies of a member that dies are made anew.
+//! No replica may be dropped while its group still relies on it. After the healing, every keyspace
+//! must reach its intended members and leave nothing behind on others. The replicas of a dead
+//! member must be rebuilt.
 
 use crate::faults::Fault;
 use crate::member::CLUSTER;
@@ -14,7 +16,7 @@ use quorate::types::placement::{Members, PlaceCommand, Placement};
 use quorate::types::prng::Prng;
 use quorate::types::{GroupId, RootCommand};
 
-/// Moves that one keyspace may need after the chaos, one after the other.
+/// Maximum number of successive moves that one keyspace may need after the fault phase.
 const MOVES_MAX: u64 = 8;
 
 impl World {
@@ -36,7 +38,7 @@ impl World {
             (_, 3) => mark(Some(rng.below(2).to_string()), None),
             (Some(&group), 4) => PlaceCommand::Want { group, copies, pins: Members::new() },
             (Some(&group), 5 | 6) => PlaceCommand::Want { group, copies: 1, pins: [member].into() },
-            // As after a burst of writes: its leader lets it fade.
+            // Set a weight as a burst of writes would. The keyspace's leader then lets it decay.
             (Some(&group), 10) => PlaceCommand::Weigh { group, weight: rng.below(5) as u16 },
             (Some(&group), _) => {
                 PlaceCommand::Want { group, copies: some.len() as u64, pins: some }
@@ -45,13 +47,13 @@ impl World {
         self.ask_catalogue_in(1, Fault::GroupMove, RootCommand::Place(command));
     }
 
-    /// The first one comes before the chaos does.
+    /// Creates the first placed keyspace before the faults begin.
     pub fn place_first(&mut self) {
         let command = RootCommand::Place(creation(0, 3));
         self.ask_catalogue_in(2 * self.plan.election_us(), Fault::GroupMove, command);
     }
 
-    /// Who gets a call that has reached member `m`: the API relays it.
+    /// Returns the member to which the API on member `m` would forward a call for `group`.
     pub fn relayed(&self, m: usize, group: GroupId) -> usize {
         let slot = |id| self.index_of(CLUSTER, id);
         let is_up =
@@ -61,7 +63,7 @@ impl World {
         home.and_then(slot).unwrap_or(m)
     }
 
-    /// The groups of which the member is to have replicas.
+    /// Returns the groups of which member `m` should have replicas.
     pub fn groups_on(&self, m: usize) -> Vec<GroupId> {
         let mut groups = self.groups();
         groups.retain(|group| self.chaos.roster.root.catalogue.is_on(*group, self.slots[m].node));
@@ -81,7 +83,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits until all keyspaces are where they should be, and stay there.
+    /// Waits until all keyspaces are placed correctly and the placement is stable.
     pub fn moves_end(&mut self) -> Checked {
         let end = self.now_us + MOVES_MAX * (self.bound_with_backlog_us() / 2 + self.fetch_us());
         while self.plan.on(Fault::GroupMove) && self.now_us < end {
@@ -118,7 +120,8 @@ impl World {
             && !is_spoilt("misplaced")
     }
 
-    /// A member that has copies dies, and comes back only when the others have them.
+    /// Cuts the power of a member that holds replicas, and restarts it only after other members
+    /// have rebuilt them.
     pub fn holder_dies(&mut self) -> Checked {
         let catalogue = &self.chaos.roster.root.catalogue;
         let mut holders = catalogue.placements().flat_map(|(_, it)| &it.homes);

@@ -1,4 +1,4 @@
-//! Links: which are cut, for whom, and which are slow. Shapes by name, not only at random.
+//! Link faults: slow links, random partitions, and partitions of specific shapes.
 
 use crate::faults::Fault;
 use crate::world::World;
@@ -25,7 +25,7 @@ impl World {
         self.net.slow(from, to);
     }
 
-    /// Both directions between everybody for whom `apart` says so.
+    /// Cuts each directed link from `a` to `b` for which `apart(a, b)` is true.
     fn cut_where(&mut self, why: Fault, apart: impl Fn(usize, usize) -> bool) {
         self.report.faults.fired(why);
         for a in 0..self.slots.len() {
@@ -37,7 +37,7 @@ impl World {
         }
     }
 
-    /// A minority of the members, half of the time with a leader in it, against the rest.
+    /// Partitions a minority from the rest. Half of the time the minority includes a leader.
     pub(super) fn cut_off_minority(&mut self, draw: u64) {
         let n = self.slots.len();
         let size = 1 + draw as usize / 2 % ((n - 1) / 2).max(1);
@@ -48,7 +48,7 @@ impl World {
         self.cut_where(Fault::Minority, |a, b| inside(a) != inside(b));
     }
 
-    /// Two halves that only one member reaches: each half hears of leaders through it alone.
+    /// Splits the cluster into two halves that are connected only through the member `middle`.
     pub(super) fn bridge(&mut self, middle: usize, side: u64) {
         let n = self.slots.len();
         let half = |m: usize| (m + n - middle) % n > n / 2;
@@ -58,8 +58,8 @@ impl World {
         });
     }
 
-    /// Everybody reaches its neighbours only: each sees another majority. Three members would all
-    /// be neighbours; there each hears only the one before it.
+    /// Leaves each member connected only to its neighbors, so that each sees a different majority.
+    /// With three members all would be neighbors, so each then receives only from its predecessor.
     pub(super) fn ring(&mut self) {
         let n = self.slots.len();
         self.cut_where(Fault::Ring, |a, b| {
@@ -68,7 +68,7 @@ impl World {
         });
     }
 
-    /// The messages of one group do not pass between two sides; those of the others do.
+    /// Partitions one group's messages between two sides, while those of other groups still pass.
     pub(super) fn partition_group(&mut self, draw: u64, side: u64) {
         let group = self.group_by(draw);
         self.report.faults.fired(Fault::GroupPartition);

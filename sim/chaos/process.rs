@@ -1,4 +1,4 @@
-//! Processes: crashes, pauses, restarts, and leadership that is asked to move.
+//! Process faults: crashes, restarts and leadership transfers.
 
 use crate::faults::Fault;
 use crate::safety::Checked;
@@ -44,7 +44,7 @@ impl World {
         self.note(|| format!("{m} crashes"));
     }
 
-    /// The process dies between two effects of one step (`world::crashes`).
+    /// Arms a crash between two effects of one step (`World::crashes_before`).
     pub(super) fn crash_between(&mut self, m: usize, after: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let slot = &mut self.slots[m];
@@ -55,8 +55,8 @@ impl World {
         }
     }
 
-    /// The power fails between two effects that seldom follow each other: effects chosen by their
-    /// number are nearly always the common ones.
+    /// Arms a power failure between two effects that rarely follow each other. Choosing by count,
+    /// as `crash_between` does, nearly always hits a common pair.
     pub(super) fn crash_rare(&mut self, m: usize, draw: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let Some(pair) = self.report.effects.rare_pair(draw) else { return };
@@ -66,7 +66,8 @@ impl World {
             return;
         }
         self.report.faults.fired(Fault::CrashRare);
-        // What it finds when it starts again may be rare as well.
+        // Recovery from a rare crash may also take rare paths, so sometimes crash again after the
+        // restart.
         slot.rare_again = (draw >> 40).is_multiple_of(2).then_some(draw >> 1);
         slot.restart_at_us = restart_at_us;
         slot.crash_at_pair = None;
@@ -80,8 +81,8 @@ impl World {
         self.note(|| format!("{m} is to crash between {} and {}", pair.0, pair.1));
     }
 
-    /// At the end of the disturbances of a seed with crashes: everybody crashes once more, where
-    /// few have crashed.
+    /// Arms one more `crash-rare` on every member at the end of the fault phase, if the seed has
+    /// crashes.
     pub fn crash_rarely_at_the_end(&mut self) {
         const CRASHES: [Fault; 4] =
             [Fault::Crash, Fault::CrashInWrite, Fault::CrashBetween, Fault::CrashRare];

@@ -1,4 +1,4 @@
-//! Quorum loss: as many members down as the cluster must bear, and one more.
+//! Quorum faults: takes down as many members as the cluster can tolerate, or more.
 
 use super::Phase;
 use crate::conf::is_quorum;
@@ -17,7 +17,8 @@ impl World {
         if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
             return;
         }
-        // As many as every group's configuration bears, a change in progress included.
+        // Take down as many members as every active configuration tolerates, including pending
+        // ones.
         for node in self.in_some_order() {
             down.insert(node);
             if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
@@ -32,8 +33,8 @@ impl World {
         }
     }
 
-    /// Every leader that is left is asked to hand over to a member that is not there and will not
-    /// be: whatever comes of it, the quorum goes on to serve.
+    /// Asks every remaining leader to transfer leadership to a lost member. The quorum must
+    /// continue to serve.
     pub fn hand_over_to_lost(&mut self, lost: &BTreeSet<NodeId>) {
         for group in self.groups() {
             let Some(leader) = self.leader_of(group) else { continue };
@@ -46,7 +47,7 @@ impl World {
         }
     }
 
-    /// Whether alarms may refuse writes in this seed, whatever the members do.
+    /// Returns whether alarms may legitimately refuse writes in this run.
     pub fn may_refuse_writes(&self) -> bool {
         self.plan.quota_bytes > 0 || self.plan.ops[&OpKind::Alarm] > 0
     }
@@ -54,7 +55,7 @@ impl World {
     pub(super) fn quorum_loss(&mut self, down_us: u64) {
         let confs = self.active_confs();
         let mut down = self.lost_for_ever();
-        // Until no group can decide anything, whichever configuration it acts on.
+        // Take down members until no active configuration has a quorum.
         for node in self.in_some_order() {
             let decides = |conf: &&ConfState| is_quorum(conf, |id| !down.contains(&id));
             if confs.iter().filter(decides).any(|conf| votes(conf, node)) {
@@ -66,8 +67,8 @@ impl World {
         self.judges.history.quorum_lost(self.now_us);
     }
 
-    /// Members go down one after the other, all of them, each for as long: first a few are away,
-    /// then most, then others. Nothing is promised meanwhile but what always is.
+    /// Crashes all members one after the other, each for `down_us`, so that first a few are down,
+    /// then most, then a different few. Only the safety invariants apply meanwhile.
     pub(super) fn quorum_waves(&mut self, first: usize, down_us: u64) {
         self.report.faults.fired(Fault::Waves);
         let n = self.slots.len();
@@ -85,7 +86,8 @@ impl World {
         }
     }
 
-    /// Members that cannot vote for anything new: they are gone, or have not been filled yet.
+    /// Returns the voters that cannot be counted on: those that are gone, wiped or damaged, or
+    /// still lack their groups' state.
     pub fn lost_for_ever(&self) -> BTreeSet<NodeId> {
         let confs = self.active_confs();
         let voters = confs.iter().flat_map(|c| c.voters.iter().chain(&c.voters_outgoing));
@@ -96,12 +98,12 @@ impl World {
         voters.copied().filter(|id| !able(id)).collect()
     }
 
-    /// Whether every configuration that is acted on has a quorum without these.
+    /// Returns whether every active configuration has a quorum without the members in `down`.
     pub fn bears(&self, down: &BTreeSet<NodeId>) -> bool {
         self.active_confs().iter().all(|conf| is_quorum(conf, |id| !down.contains(&id)))
     }
 
-    /// The voters, beginning anywhere.
+    /// Returns all voters, starting at a random one.
     fn in_some_order(&mut self) -> Vec<NodeId> {
         let confs = self.active_confs();
         let mut nodes: Vec<NodeId> = self.slots.iter().map(|s| s.node).collect();
@@ -111,7 +113,7 @@ impl World {
         nodes
     }
 
-    /// Takes `down` down and brings everybody else up.
+    /// Starts a `Phase`: heals all faults, stops the members in `down`, and starts the others.
     pub(super) fn begin_phase(&mut self, phase: Phase, down: &BTreeSet<NodeId>, down_us: u64) {
         self.net.set_calm(true);
         self.service.phase = Some(phase);
@@ -126,7 +128,7 @@ impl World {
                     if phase == Phase::Edge { Fault::QuorumEdge } else { Fault::QuorumLoss };
                 self.report.faults.mattered(fault);
                 self.power_off(m);
-                // Down until the phase is over.
+                // The member stays down until the phase is over.
                 self.plan_restart(m, self.now_us + for_us + 1);
             } else if self.slots[m].live.is_none() {
                 let at = self.now_us;
@@ -155,7 +157,7 @@ impl World {
         self.after(for_us, Event::EndOfPhase);
     }
 
-    /// Takes back what would keep a healthy member from serving.
+    /// Clears every process and disk fault that would keep a healthy member from serving.
     pub fn steady(&mut self) {
         let now = self.now_us;
         self.chaos.frozen_until_us = self.chaos.frozen_until_us.min(now);
@@ -202,10 +204,10 @@ impl World {
             }
             return Ok(());
         }
-        // Those that were there all the time.
+        // Check only the groups that existed throughout the phase.
         let groups = self.groups();
         for group in self.service.groups.clone().into_iter().filter(|g| groups.contains(g)) {
-            // Slow clients of many groups may have asked nothing of one; nor may a tape's.
+            // With slow clients and many groups, or with a tape, a group may have received no call.
             if !self.service.asked.contains(&group) {
                 continue;
             }

@@ -1,6 +1,6 @@
-//! Changes of the membership in the worst moments: a quorum of one half of a joint configuration is
-//! lost, a leader goes with its change undecided, and what an operator does about a member whose
-//! disk is gone for good.
+//! Membership changes at the worst moments: one half of a joint configuration loses its quorum, a
+//! leader fails with an uncommitted change, or an operator replaces a member whose disk is
+//! permanently lost.
 
 use super::Phase;
 use crate::conf::is_quorum;
@@ -13,9 +13,10 @@ use quorate::types::{ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, Term}
 use std::collections::BTreeSet;
 
 impl World {
-    /// Exactly a quorum of the old half, or of the new one, goes down while the other half is whole:
-    /// what either half could decide alone, both together cannot. Nothing is answered; when they are
-    /// back the service is, and the configuration can be left.
+    /// Takes down just enough members for one half of a joint configuration to lose its quorum,
+    /// sparing the other half where possible. No call may be answered, although the other half
+    /// alone could commit. When the members return, service must resume and the joint configuration
+    /// can be left.
     pub(super) fn quorum_loss_in_joint(&mut self, draw: u64, tries: u64, down_us: u64) {
         let again =
             Act::JointLoss { draw: draw.rotate_left(7), tries: tries.saturating_sub(1), down_us };
@@ -42,7 +43,7 @@ impl World {
         } else {
             (&conf.voters_outgoing, &conf.voters)
         };
-        // Those first whom the other half does not need.
+        // Take down first the members that are not in the other half.
         let mut order: Vec<(bool, u64, NodeId)> =
             half.iter().map(|id| (other.contains(id), rng.next_u64(), *id)).collect();
         order.sort_unstable();
@@ -58,7 +59,7 @@ impl World {
         if is_quorum(&rest, |id| !down.contains(&id)) {
             self.report.faults.mattered(Fault::JointLoss);
         }
-        // Further groups have configurations of their own.
+        // Non-root groups have their own configurations, and may keep a quorum.
         let decides = |conf: &ConfState| is_quorum(conf, |id| !down.contains(&id));
         let groups = self.groups();
         let (root, further) = groups.split_first().expect("group 1 is always there");
@@ -72,7 +73,7 @@ impl World {
         self.judges.history.quorum_lost_in(self.now_us, silent);
     }
 
-    /// Everybody who has a say has applied the configuration and knows of no other.
+    /// Returns whether every voter has applied `conf` and no other change is pending.
     fn acts_on(&self, conf: &ConfState) -> bool {
         let there = |id: &NodeId| {
             self.index_of(CLUSTER, *id).is_some_and(|m| {
@@ -89,8 +90,8 @@ impl World {
             && conf.voters.iter().chain(&conf.voters_outgoing).all(there)
     }
 
-    /// A leader has put a change of the configuration into its log: now and then it is lost before
-    /// anybody knows what becomes of it.
+    /// Sometimes crashes or isolates a leader that has just appended a configuration change, before
+    /// the change's outcome is known.
     pub fn change_is_proposed(&mut self, m: usize, group: GroupId, at: (LogIndex, Term)) {
         if !self.plan.on(Fault::LostInChange) || !self.chaos.is_on || self.service.phase.is_some() {
             return;
@@ -111,8 +112,8 @@ impl World {
         self.after(delay, Event::Act { act });
     }
 
-    /// A member whose disk is damaged or was replaced never comes back: it is removed, and one with
-    /// an empty directory added in its place.
+    /// Removes a member whose disk is damaged or wiped, and adds a new member with an empty
+    /// directory in its place.
     pub(super) fn replace_lost(&mut self, draw: u64, tries: u64) {
         if tries == 0 {
             return;

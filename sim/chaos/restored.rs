@@ -1,11 +1,11 @@
-//! A majority of disks is lost for ever, and a new cluster begins with what one survivor has: under
-//! a new id, on the old addresses, while members of the old one still run. It happens beside the
-//! history, on copies of the survivor's disk.
+//! Restores a new cluster from one survivor, as after the permanent loss of a majority of disks.
+//! The new cluster has a new ID and the old addresses, while members of the old cluster still run.
+//! It runs in a `Lab`, from copies of the survivor's disk.
 //!
-//! What must hold: the new cluster comes to life within ten election timeouts; what it holds is
-//! what was committed, up to the revision at which the state ends; it takes writes; it and every
-//! member of the old cluster refuse each other in both directions, each naming both ids, and
-//! nothing about either side changes by it; directories of one are refused by members of the other.
+//! The new cluster must elect leaders within ten election timeouts, hold exactly what was committed
+//! up to its last revision, and accept writes. Old and new members must refuse each other in both
+//! directions, naming both IDs and changing no state. New members must refuse the old cluster's
+//! data directories.
 
 use crate::faults::Fault;
 use crate::lab::Lab;
@@ -41,11 +41,11 @@ fn shared(disk: &MemDisk) -> Arc<dyn Disk> {
 /// Where the new cluster's state comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum From {
-    /// A snapshot of the survivor's directory, its log included.
+    /// A snapshot of the survivor's data directory, including its WAL.
     Directory,
-    /// Its `snap/db`, in place.
+    /// The survivor's `snap/db`, read in place.
     Store,
-    /// A copy of `snap/db` that was made page after page while the member went on writing.
+    /// A copy of `snap/db`, made page by page while the member kept writing.
     LiveCopy,
 }
 
@@ -102,7 +102,7 @@ impl World {
         self.holds_what_was_committed(&lab, &groups, &ends, from)?;
         let mut awaited = groups.clone();
         if is_spoilt("restore-no-service") {
-            // A group that nobody has never has a leader.
+            // A group that does not exist never gets a leader.
             awaited.push(GroupId(u64::MAX));
         }
         match lab.settle(&awaited) {
@@ -111,7 +111,7 @@ impl World {
             Err(error) => return broken!("restore", error),
         }
         for &group in &groups {
-            // A keyspace that was suspended comes back so.
+            // A suspended keyspace is still suspended after the restore.
             let phase = lab.live(0).root().catalogue.phase(group);
             // As in etcd, a restore keeps a NOSPACE alarm until it is disarmed.
             let alarms = lab.live(0).view(group).map(|view| view.alarms(Some(AlarmKind::NoSpace)));
@@ -140,7 +140,8 @@ impl World {
         Ok(())
     }
 
-    /// The state to restore from, as a disk with either a snapshot, a directory or a copy.
+    /// Prepares the source of the restore, as a disk and the path of a snapshot or store on it.
+    /// Returns `None` if there is no usable copy.
     fn source(
         &self,
         m: usize,
@@ -155,7 +156,7 @@ impl World {
                 Ok(Some((backup, SNAPSHOT)))
             }
             From::LiveCopy => {
-                // The first half is from when this member's disk was last looked at.
+                // Take the first half of the file from the last copy of this member's disk.
                 let Some(now) = slot.disk.contents(STORE) else { return Ok(None) };
                 let mut copy = now.clone();
                 if let Some(old) = self.chaos.older.get(&m).and_then(|disk| disk.contents(STORE)) {
@@ -172,7 +173,7 @@ impl World {
                     disk.sync_dir(Path::new("/backup"))
                 };
                 copied().map_err(|error| error.to_string())?;
-                // Refused is what a torn copy should be; what is not refused must be sound.
+                // A torn copy should be refused. A copy that is accepted must be consistent.
                 match StoreSource::open(&disk, Path::new(BACKUP)) {
                     Ok(_) => Ok(Some((backup, BACKUP))),
                     Err(RestoreError::SourceDamaged { .. }) => Ok(None),
@@ -182,7 +183,8 @@ impl World {
         }
     }
 
-    /// Each restored member has exactly what was committed at the revision it ends with.
+    /// Checks that each restored member has exactly the data that was committed at its last
+    /// revision.
     fn holds_what_was_committed(
         &self,
         lab: &Lab,
@@ -199,7 +201,7 @@ impl World {
                     Err(error) => return broken!("restore", format!("a first read: {error}")),
                 };
                 let revision = found.1 + i64::from(is_spoilt("restored-content"));
-                // A log may know of a commit that nobody has applied yet; a store does not.
+                // A WAL may record a commit that no member has applied yet, but a store cannot.
                 let ahead = revision > model.revision();
                 ensure!(
                     !ahead || from == From::Directory,
@@ -233,7 +235,7 @@ impl World {
         Ok(())
     }
 
-    /// Old members and new ones at the same addresses have nothing to say to each other.
+    /// Checks that the old members and the restored members refuse each other.
     fn keep_apart(&mut self, lab: &Lab) -> Checked {
         for m in 0..self.slots.len() {
             let Some(old) = self.slots[m].live.as_ref() else { continue };
@@ -250,7 +252,7 @@ impl World {
     }
 }
 
-/// A snapshot of a directory, its log included.
+/// Returns a disk with a snapshot of a data directory, including the committed entries in its WAL.
 fn snapshot(
     plan: &Plan,
     birth: &Birth,
@@ -266,7 +268,7 @@ fn snapshot(
     save(&survivor.state.applier).map_err(|error| error.to_string())
 }
 
-/// A disk with a snapshot of what was applied.
+/// Returns a disk with a snapshot of the applier's state.
 pub(super) fn save(applier: &Applier) -> Result<MemDisk, StorageError> {
     let backup = MemDisk::new(1);
     let disk = shared(&backup);
@@ -275,7 +277,7 @@ pub(super) fn save(applier: &Applier) -> Result<MemDisk, StorageError> {
     Ok(backup)
 }
 
-/// A first member as the restore is told of it.
+/// Returns the restore configuration for an initial member.
 pub(super) fn restore_config(
     plan: &Plan,
     birth: &Birth,
@@ -294,7 +296,7 @@ pub(super) fn restore_config(
     config
 }
 
-/// Where a state comes from, opened anew for each attempt.
+/// Opens the source of a restore. Each attempt opens it again.
 pub(super) type Open<'a> = &'a dyn Fn() -> Result<Box<dyn RestoreSource>, RestoreError>;
 
 pub(super) fn opened(disk: &MemDisk, path: &str) -> Result<Box<dyn RestoreSource>, RestoreError> {
@@ -303,8 +305,9 @@ pub(super) fn opened(disk: &MemDisk, path: &str) -> Result<Box<dyn RestoreSource
     Ok(Box::new(state))
 }
 
-/// Restores. In half of the cases the power fails in the middle, and the operator begins again. Nothing
-/// is told where it was complete before the power failed.
+/// Restores into `disk`, and returns each group's revision. In half of the cases the power fails
+/// midway and the operator retries. Returns `None` if the first attempt had completed before the
+/// power failed.
 pub(super) fn restore_somehow(
     disk: &MemDisk,
     source: Open<'_>,

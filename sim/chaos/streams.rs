@@ -1,8 +1,8 @@
-//! Connections: reset, half open, held up, coming and going.
+//! Connection faults: resets, half-open connections, clogged streams and flapping links.
 //!
-//! What the product has for them: an outbox per peer with two priorities and bounds, a ping that
-//! must be answered within five seconds, a handshake before anything else. A stream that is held
-//! up keeps what is sent to it until it is full (`net/sift.rs`), and is given up after that time.
+//! They exercise the product's bounded per-peer outbox with two priorities, its ping that must be
+//! answered within five seconds, and its handshake. A clogged stream buffers messages until its
+//! outbox is full (`Net::sift`), and is closed after the ping timeout.
 
 use crate::faults::{Act, Fault};
 use crate::net::SILENCE_US;
@@ -19,7 +19,8 @@ impl World {
         }
     }
 
-    /// Both connections of a pair are reset: both are told, and what was on its way is lost.
+    /// Resets both connections between two members. Both are notified, and messages in flight are
+    /// lost.
     pub(super) fn reset(&mut self, a: usize, b: usize) {
         self.report.faults.fired(Fault::Reset);
         for (from, to) in [(a, b), (b, a)] {
@@ -29,7 +30,7 @@ impl World {
         }
     }
 
-    /// The stream one way is closed; the one back stands.
+    /// Closes the stream in one direction, and leaves the reverse one open.
     pub(super) fn close_one_side(&mut self, from: usize, to: usize) {
         self.report.faults.fired(Fault::OneSideClosed);
         if self.net.reset(from, to, Fault::OneSideClosed) {
@@ -37,8 +38,8 @@ impl World {
         }
     }
 
-    /// A machine goes dark without a word: its peers write into dead streams until they miss its
-    /// pongs, or until it is back and knows nothing of them.
+    /// Crashes a machine silently. Its peers write into dead streams until their pings time out, or
+    /// until it restarts without those connections.
     pub(super) fn half_open(&mut self, member: usize, down_us: u64) {
         let slot = &self.slots[member];
         if slot.live.is_none() || slot.wiped {
@@ -50,7 +51,7 @@ impl World {
         self.at(until_us, Event::Act { act: Act::Silence { member } });
     }
 
-    /// The process takes nothing from its sockets, and speaks on.
+    /// Makes the process stop reading from its sockets, while it keeps sending.
     pub(super) fn deafen(&mut self, member: usize, for_us: u64) {
         if self.slots[member].live.is_some() {
             self.report.faults.fired(Fault::DeafPeer);
@@ -58,7 +59,7 @@ impl World {
         }
     }
 
-    /// From now on nothing is read at `member`; after a while its peers give the streams up.
+    /// Stops `member` from reading for `for_us`. Its peers close their streams after `SILENCE_US`.
     pub(super) fn take_nothing(&mut self, member: usize, for_us: u64, why: Fault) {
         let until_us = self.now_us + for_us;
         let process = self.slots[member].process;
@@ -82,7 +83,7 @@ impl World {
         }
     }
 
-    /// One part of a swizzle: nothing that this member sends arrives until it is released.
+    /// Delays all messages to and from `member` for `for_us`, as one part of a swizzle.
     pub(super) fn clog(&mut self, member: usize, for_us: u64) {
         let until_us = self.now_us + for_us;
         for other in (0..self.slots.len()).filter(|o| *o != member) {
@@ -91,7 +92,7 @@ impl World {
         }
     }
 
-    /// Stops the links of some members one after the other, and releases them in another order.
+    /// Clogs the links of some members one after the other, and releases them in a different order.
     pub(super) fn swizzle(&mut self, draw: u64) {
         self.report.faults.fired(Fault::Swizzle);
         let mut rng = Prng::new(draw);
@@ -109,7 +110,8 @@ impl World {
         }
     }
 
-    /// Down and up again, `turns` times; the first turn may choose a leader to do it to.
+    /// Cuts or restores the member's links, and schedules the next of the `turns` toggles. A cut of
+    /// all links may target a leader instead.
     pub(super) fn flap(&mut self, member: usize, other: Option<usize>, period_us: u64, turns: u64) {
         let group = self.group_by(turns);
         let fresh = turns.is_multiple_of(2);

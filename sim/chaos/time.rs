@@ -1,8 +1,9 @@
-//! Time: processes that stand still, cores that miss their ticks, logs whose sync takes a minute.
+//! Timing faults: paused processes, cores that miss their ticks, and WAL syncs that take up to a
+//! minute.
 //!
-//! What must hold: a member that was away serves nothing stale and leads nobody when it is back
-//! (`linearizable-read`, `election-safety` and the rest see to that); while the log of one leader
-//! stalls, every group is served by the others.
+//! A member that resumes must not serve stale data or act as leader, which `linearizable-read`,
+//! `election-safety` and other invariants check. While one leader's WAL stalls, the other members
+//! must serve every group.
 
 use super::Phase;
 use crate::faults::{Fault, log_uniform};
@@ -36,11 +37,12 @@ impl World {
         self.at(until_us, Event::Wake { m: member });
     }
 
-    /// Every process stands still at once, as when the machine under all of them is frozen: nobody
-    /// sees anything but that it is later than thought.
+    /// Pauses every process at once, as when their common host is frozen. The members notice only
+    /// that time has jumped forward.
     pub(super) fn freeze_all(&mut self, for_us: u64) {
         self.report.faults.fired(Fault::FreezeAll);
-        // A day of standing still shows nothing that an hour does not, and takes as long to play.
+        // Cap the total at about an hour. A longer freeze reveals nothing more, and makes the run
+        // slower.
         let for_us =
             if self.chaos.frozen_in_all_us < 3_600 * SECOND { for_us } else { for_us.min(SECOND) };
         self.chaos.frozen_in_all_us += for_us;
@@ -56,8 +58,8 @@ impl World {
         self.slots[member].starved_until_us = self.now_us + for_us;
     }
 
-    /// The leader's log stalls, and nobody else's. Its core waits for the sync, so that it neither
-    /// ticks nor answers meanwhile; the others must take over.
+    /// Stalls the WAL of one leader. Its core waits for the sync, so it neither ticks nor responds,
+    /// and the other members must take over.
     pub(super) fn leader_stall(&mut self, for_us: u64) {
         let group = self.some_group();
         let Some(leader) = self.leader_of(group) else { return };
@@ -72,9 +74,9 @@ impl World {
         self.slots[leader].stall_us = Some(for_us);
     }
 
-    /// Now and then the sync that begins now takes long, and nobody waits for it but what has to:
-    /// the member goes on to hear, to speak and to write its store. More often where a term is
-    /// entered: much depends on it, and there are few such syncs.
+    /// Occasionally stalls the WAL sync that is about to start, while the member keeps receiving,
+    /// sending and writing its store. Syncs that enter a new term stall more often, because they
+    /// are rare and much depends on them.
     pub fn stall_log(&mut self, m: usize, enters_term: bool) {
         let one_in = [20, 200, 1_000][self.plan.stream("log-stalls").below(3) as usize];
         if let Some(for_us) =
@@ -85,8 +87,8 @@ impl World {
         }
     }
 
-    /// Now and then what is applied next takes long (a page that has to be read from a slow disk):
-    /// the member goes on to hear, to acknowledge and to lead, with a state that stands still.
+    /// Occasionally stalls the next apply job, as a page read from a slow disk would. The member
+    /// keeps receiving, acknowledging and leading while its state does not advance.
     pub fn stall_apply(&mut self, m: usize) {
         let one_in = [50, 500, 3_000][self.plan.stream("apply-stalls").below(3) as usize];
         if let Some(for_us) = self.takes_long(m, Fault::ApplyStall, one_in) {
@@ -95,7 +97,7 @@ impl World {
         }
     }
 
-    /// Whether the job that begins now is one of those that take long, and how long.
+    /// Draws whether the job that starts now stalls, and for how many microseconds.
     fn takes_long(&mut self, m: usize, fault: Fault, one_in: u64) -> Option<u64> {
         if !self.plan.on(fault) || !self.chaos.is_on || self.service.phase.is_some() {
             return None;
@@ -109,7 +111,7 @@ impl World {
         Some(log_uniform(rng.next_u64(), 50 * MS, 10 * SECOND))
     }
 
-    /// The sync that begins now takes that long.
+    /// Stalls the WAL sync that is about to start for `for_us`, blocking the core.
     pub fn stall(&mut self, m: usize, for_us: u64) {
         self.note(|| format!("{m}: the sync of its log takes {for_us} us"));
         self.slots[m].stalled_until_us = self.now_us + for_us;

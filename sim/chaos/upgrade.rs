@@ -31,9 +31,9 @@ const META_PAGE_BYTES: usize = 4096;
 
 pub struct Upgrades {
     rng: Prng,
-    /// The operator has asked some member to finalize.
+    /// Whether the operator has asked any member to finalize the upgrade.
     is_asked: bool,
-    /// When the new binary was first installed on each of the first members.
+    /// When the new binary was first installed on each member.
     first_upgraded_us: BTreeMap<usize, u64>,
 }
 
@@ -47,7 +47,7 @@ impl Upgrades {
     }
 }
 
-/// The binary and flags with which the member in slot `m` is first started.
+/// Returns the release and flags for the first start of the member in slot `m`.
 pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
     let mut config = UpgradeConfig::default();
     if plan.on(Fault::Upgrade) {
@@ -79,7 +79,8 @@ impl World {
         self.after(gap_us, Event::Upgrade { refused: None });
     }
 
-    /// The operator's next step. With `refused`: the answer to that member's being refused as too old.
+    /// Runs the operator's next step. With `refused`, upgrades that member, which was refused as
+    /// too old.
     pub fn upgrade_step(&mut self, refused: Option<usize>) -> Checked {
         if let Some(m) = refused {
             if self.runs(m) == Some(OLD) {
@@ -107,7 +108,8 @@ impl World {
             6 => self.forward_garbage(any, draw as u64),
             7 | 8 => {
                 self.ask_to_finalize(any)?;
-                // The race that the preparation is there for.
+                // Race a rollback against the finalization, which is what the preparation step
+                // guards against.
                 if what == 8 {
                     self.swap_binary(up[(draw >> 8) % up.len()], OLD, down_us);
                 }
@@ -122,7 +124,7 @@ impl World {
         Some(self.slots[m].live.as_ref()?.supported())
     }
 
-    /// For the member's next start.
+    /// Installs a release for the member's next start.
     fn install(&mut self, m: usize, supported: ClusterVersion) {
         self.note(|| format!("{m} gets the binary of version {supported}"));
         self.slots[m].birth.binary.supported = supported;
@@ -137,7 +139,7 @@ impl World {
             if down_us.is_multiple_of(2) {
                 return self.crash(m, down_us, Fault::Upgrade);
             }
-            // Killed a little later, wherever it is then, for example between the two meta pages.
+            // Kill the member a few effects later, for example between writing the two meta pages.
             self.crash_between(m, 1 + down_us % 40, down_us);
         }
     }
@@ -153,7 +155,8 @@ impl World {
         Ok(())
     }
 
-    /// If the leader appended it, every member would stop.
+    /// Forwards an undecodable proposal to the leader. If the leader appended it, every member
+    /// would stop.
     fn forward_garbage(&mut self, from: usize, draw: u64) {
         let Some(to) = self.leader_of(GroupId::ROOT).filter(|to| *to != from) else { return };
         if !self.is_whole_member(from) || !self.net.open(from, to) {
@@ -170,17 +173,18 @@ impl World {
         self.tell_after(1, to, Action::Frame { from, incarnation, message });
     }
 
-    /// Before a start: the old binary refuses a prepared directory, and the operator installs the new one again.
+    /// Runs before each start. If the old binary would refuse a directory that is prepared for the
+    /// new version, the operator installs the new binary again.
     pub fn check_binary(&mut self, m: usize) -> Checked {
         let slot = &self.slots[m];
         if slot.birth.binary.supported == NEW {
             return Ok(());
         }
-        // What the next process reads: after a kill, that includes writes that were not synced.
+        // Inspect what the next process would read. After a kill, that includes unsynced writes.
         let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let required = required_versions(&disk);
         if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
-            // The real binary takes the newer page for damaged, and uses the other.
+            // The real old binary treats the newer meta page as damaged, and uses the other.
             let disk = Arc::new(disk);
             if let Ok(store) = Store::open(disk, Path::new(STORE), StoreOptions::default()) {
                 ensure!(
@@ -196,8 +200,9 @@ impl World {
         Ok(())
     }
 
-    /// Whether the receiver understands the message. A sender may learn of a rollback only after it has sent a
-    /// message of the negotiation, and the old binary drops those.
+    /// Returns whether the receiver's release understands the message. A sender may learn of a
+    /// rollback only after sending a version negotiation message, so the old binary may receive and
+    /// drop those.
     pub fn is_understood(&self, to: usize, message: &NodeMessage) -> Result<bool, Violation> {
         let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
         let negotiates =
@@ -206,7 +211,8 @@ impl World {
         Ok(is_known)
     }
 
-    /// The old binary would skip these entries and diverge. `SetClusterVersion` is judged by its effect.
+    /// Checks that the old release gets no newer entry, which it would skip and so diverge.
+    /// `SetClusterVersion` is checked by its effect instead.
     pub fn check_entries(&self, m: usize, job: &ApplyJob) -> Checked {
         if self.runs(m) != Some(OLD) {
             return Ok(());
@@ -225,7 +231,8 @@ impl World {
         Ok(())
     }
 
-    /// Member `m` has applied `root`. The roster does not have it yet if `m` is the first.
+    /// Checks the cluster version in `root`, which member `m` has just applied. If `m` is the first
+    /// to apply it, the roster still has the previous state.
     pub fn check_version(&mut self, m: usize, root: &RootState) -> Checked {
         ensure!(
             self.runs(m).is_none_or(|supported| root.version <= supported),
@@ -252,11 +259,13 @@ impl World {
         Ok(())
     }
 
-    /// Member `m` can no longer be rolled back.
+    /// Checks that member `m` was allowed to prepare for the new version, after which it cannot be
+    /// rolled back.
     pub fn check_prepared(&mut self, m: usize) -> Checked {
         let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].birth.binary);
         let is_final = self.chaos.roster.root.version == NEW;
-        // A first member that has logged nothing takes its cluster for a new one.
+        // An initial member that has logged nothing treats its cluster as new, and prepares at
+        // startup.
         let is_first = m < self.plan.members;
         let is_new =
             is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
@@ -274,14 +283,15 @@ impl World {
         Ok(())
     }
 
-    /// While all members are down at the end of a seed. Half of the seeds end with mixed releases.
+    /// Upgrades all members while they are down at the end of a run. Half of the seeds skip this
+    /// and end with mixed releases.
     pub fn upgrade_all(&mut self) {
         if self.plan.on(Fault::Upgrade) && self.plan.seed.is_multiple_of(2) {
             (0..self.slots.len()).for_each(|m| self.install(m, NEW));
         }
     }
 
-    /// In a healed cluster whose members all run the new release, the operator's command succeeds.
+    /// Checks that finalizing succeeds in a healed cluster whose members all run the new release.
     pub fn finalize_upgrade(&mut self) -> Checked {
         let can_finalize = |world: &World| {
             let runs = |id| world.runs(world.index_of(CLUSTER, id)?);

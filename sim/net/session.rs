@@ -1,5 +1,5 @@
-//! Connections: who has shaken hands with whom, which streams are dead without anybody knowing,
-//! and which members read nothing.
+//! Connection state: which processes have completed a handshake, which streams are half-open, and
+//! which members have stopped reading.
 
 use super::Net;
 use crate::faults::Fault;
@@ -7,27 +7,29 @@ use crate::plan::SECOND;
 use crate::world::SLOTS_MAX;
 use std::collections::BTreeMap;
 
-/// After this long without a sign of life the transport gives a stream up.
+/// The transport closes a stream after this long without hearing from the peer.
 pub const SILENCE_US: u64 = 5 * SECOND;
 
 #[derive(Default)]
 pub struct Sessions {
-    /// The two processes that have shaken hands. A cut does not end a connection: nobody notices.
+    /// The two processes that completed a handshake on each link. A cut does not close the
+    /// connection, because neither side notices it.
     shaken: BTreeMap<(usize, usize), (u64, u64)>,
     dialled_us: BTreeMap<(usize, usize), u64>,
-    /// Members whose machine is gone without a word, and until when their peers believe in the
-    /// connection.
+    /// Members whose machine died silently, and until when their peers consider the connection
+    /// open.
     vanished: BTreeMap<usize, u64>,
-    /// Members whose process takes nothing from its sockets: which process, and until when.
+    /// Members that do not read from their sockets, each with its process and the time when it
+    /// resumes.
     deaf: BTreeMap<usize, (u64, u64)>,
 }
 
 impl Net {
-    /// Whether the connection still stands that these two processes have shaken hands on.
+    /// Returns whether these two processes have an open connection.
     pub fn connected(&self, from: usize, to: usize, processes: (u64, u64)) -> bool {
         self.sessions.shaken.get(&(from, to)) == Some(&processes)
     }
-    /// One side has closed it.
+    /// Closes the connection between `a` and `b` in both directions.
     pub fn disconnect(&mut self, a: usize, b: usize) {
         self.sessions.shaken.remove(&(a, b));
         self.sessions.shaken.remove(&(b, a));
@@ -35,8 +37,9 @@ impl Net {
     pub fn connect(&mut self, from: usize, to: usize, processes: (u64, u64)) {
         for (a, b, pair) in [(from, to, processes), (to, from, (processes.1, processes.0))] {
             if self.sessions.shaken.insert((a, b), pair) != Some(pair) {
-                // A new connection has nothing queued, and waits for nothing that the old one had
-                // (seed 1000068: held up for 25 s after a peer that no longer was one).
+                // A new connection has an empty queue and does not wait for the old connection's
+                // messages. Otherwise it could be delayed for 25 s behind a former peer (seed
+                // 1000068).
                 let link = self.link(a, b);
                 if link.clogged.take().is_some() {
                     link.busy_until_us = 0;
@@ -44,14 +47,16 @@ impl Net {
             }
         }
     }
-    /// Nobody dials before the break of the old connection is noticed: a member hears of both in order.
+    /// Delays redialing until after `at_us`, when the member notices the broken connection, so that
+    /// it sees the two events in order.
     pub fn notices_break(&mut self, a: usize, b: usize, at_us: u64) {
         for pair in [(a, b), (b, a)] {
             let last = self.sessions.dialled_us.entry(pair).or_insert(0);
             *last = at_us.max(*last);
         }
     }
-    /// Whether it is time to dial (again); a refused or dead address is not asked all the time.
+    /// Returns whether `from` may dial `to` now. Attempts are at least `pause_us` apart, so that a
+    /// dead or refusing address is not dialed constantly.
     pub fn may_dial(&mut self, now_us: u64, from: usize, to: usize, pause_us: u64) -> bool {
         let last = self.sessions.dialled_us.entry((from, to)).or_insert(0);
         let may = *last == 0 || now_us >= *last + pause_us;
@@ -61,17 +66,18 @@ impl Net {
         may
     }
 
-    /// The stream from one to the other is gone, and what was on it. Tells whether it stood.
+    /// Resets the stream from `from` to `to`, losing its messages in flight. Returns whether it was
+    /// open.
     pub fn reset(&mut self, from: usize, to: usize, why: Fault) -> bool {
         self.link(from, to).reset(why);
         self.sessions.shaken.remove(&(from, to)).is_some()
     }
 
-    /// A machine goes down so suddenly that its peers are not told.
+    /// Records that a member's machine died without its peers noticing, until `until_us`.
     pub fn vanish(&mut self, member: usize, until_us: u64) {
         self.sessions.vanished.insert(member, until_us);
     }
-    /// Whether the member's peers still believe in it.
+    /// Returns whether the member has died and its peers have not noticed yet.
     pub fn vanished(&self, now_us: u64, member: usize) -> bool {
         self.sessions.vanished.get(&member).is_some_and(|until| now_us < *until)
     }
@@ -81,7 +87,7 @@ impl Net {
         self.vanished(now_us, to) && shaken.is_some_and(|(process, _)| *process == sender)
     }
 
-    /// From now on the process takes nothing that arrives.
+    /// Stops the process from reading incoming messages until `until_us`.
     pub fn deafen(&mut self, now_us: u64, member: usize, process: u64, until_us: u64, why: Fault) {
         self.sessions.deaf.insert(member, (process, until_us));
         for other in (0..SLOTS_MAX).filter(|o| *o != member) {
@@ -93,7 +99,7 @@ impl Net {
         deaf.is_some_and(|(whose, until)| *whose == process && now_us < *until)
     }
 
-    /// A new process at this address, or an end to all trouble.
+    /// Clears the member's half-open and deaf states, when it restarts or the network heals.
     pub fn reborn(&mut self, member: usize) {
         self.sessions.vanished.remove(&member);
         self.sessions.deaf.remove(&member);

@@ -1,10 +1,10 @@
-//! What a frame loses on its way although the link is open: the messages of one group, those of
-//! one class, and what a full outbox has no room for.
+//! Partial loss of a frame on an open link: the messages of one group, those of one class, and
+//! those that overflow the outbox.
 //!
-//! A frame carries messages of several groups and classes; each loss takes its own and leaves the
-//! rest. The bounds of the outbox are the product's in kind (urgent messages by number, the rest
-//! by bytes as well, what does not fit is dropped and the core told so), and small, so that they
-//! are met.
+//! A frame carries messages of several groups and classes, and each fault drops only those that it
+//! targets. The outbox works like the product's: urgent messages are limited by count and the
+//! others also by bytes, and on overflow the message is dropped and the core is notified. The
+//! limits are small, so that runs reach them.
 
 use crate::text::listed;
 use quorate::multiraft::NodeMessage;
@@ -12,7 +12,7 @@ use quorate::transport::frame::{is_urgent, message_cost};
 use quorate::types::{GroupId, Message, MessageBody};
 
 listed! {
-/// Kinds of messages that fail together.
+/// Classes of messages that the `drop-class` fault drops together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     Appends,
@@ -41,14 +41,14 @@ impl Class {
     }
 }
 
-/// What waits to be sent to a peer that takes nothing.
+/// The size of the outbox for a peer that is not reading.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Waiting {
     pub messages: usize,
     pub bytes: usize,
 }
 
-/// How much may wait.
+/// The limits of an outbox.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboxBounds {
     pub messages: usize,
@@ -56,7 +56,7 @@ pub struct OutboxBounds {
 }
 
 impl Waiting {
-    /// Whether there is room for one more, which then waits too.
+    /// Queues one more message if it fits, and returns whether it did.
     pub fn take(&mut self, bounds: OutboxBounds, urgent: bool, cost: usize) -> bool {
         let room = self.messages < bounds.messages
             && (urgent || self.bytes == 0 || self.bytes + cost <= bounds.bytes);
@@ -68,7 +68,7 @@ impl Waiting {
     }
 }
 
-/// The group that a message is about, if it is about one.
+/// Returns the group that a message concerns, if any.
 fn group_of(message: &NodeMessage) -> Option<GroupId> {
     match message {
         NodeMessage::SnapshotFetch(fetch) => Some(fetch.group),
@@ -90,7 +90,7 @@ fn class_of(message: &NodeMessage) -> Option<Class> {
     }
 }
 
-/// One part of a frame, as the losses see it.
+/// The properties of one message in a frame that decide whether it is dropped.
 pub struct Part {
     pub group: Option<GroupId>,
     pub class: Option<Class>,
@@ -98,7 +98,7 @@ pub struct Part {
     pub cost: usize,
 }
 
-/// Leaves of a frame what `keep` keeps.
+/// Returns the frame with only the messages that `keep` accepts, or `None` if none remain.
 pub fn sift(message: NodeMessage, mut keep: impl FnMut(&Part) -> bool) -> Option<NodeMessage> {
     match message {
         NodeMessage::Raft(messages) => {
@@ -118,7 +118,8 @@ pub fn sift(message: NodeMessage, mut keep: impl FnMut(&Part) -> bool) -> Option
                 group: group_of(&other),
                 class: class_of(&other),
                 urgent: false,
-                // Bulk has a lane of its own; what matters here is that it is bounded too.
+                // In production, bulk messages have their own queue. Here it only matters that they
+                // are limited too.
                 cost: 1_000,
             };
             keep(&part).then_some(other)

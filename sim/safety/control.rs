@@ -1,5 +1,5 @@
-//! Negative controls of what members promise each other: for each rule one observation that keeps
-//! it and one that breaks it, made by hand.
+//! Self-tests of the Raft safety checker. Each invariant gets one valid and one invalid constructed
+//! observation.
 
 use super::{Checked, LogShape, Safety, Said};
 use crate::changes::Changes;
@@ -28,7 +28,7 @@ fn entry(term: u64, n: u64, data: &'static str) -> Entry {
     Entry { term: Term(term), index: index(n), kind: EntryKind::Command, data }
 }
 
-/// What a member writes down and syncs.
+/// Records that a member wrote and synced this hard state and these entries.
 fn hold(safety: &mut Safety, node: NodeId, term: u64, vote: NodeId, entries: Vec<Entry>) {
     let hard = HardState { term: Term(term), vote, commit: LogIndex::ZERO };
     safety.on_write(node, &[Record::HardState { group: G, hard }]);
@@ -38,8 +38,8 @@ fn hold(safety: &mut Safety, node: NodeId, term: u64, vote: NodeId, entries: Vec
     safety.on_synced(node);
 }
 
-/// Three members, of which these have the entry on their disks, and nobody can win an election of
-/// before term 90 any more without having won it.
+/// Returns a checker for three members, of which those in `have` have synced `entry`. All have
+/// synced term 90, so any leader of an earlier term passes `election-quorum`.
 fn three(have: &[NodeId], entry: &Entry) -> Safety {
     let mut safety = Safety::new(1, &ALL);
     for node in ALL {
@@ -146,7 +146,7 @@ fn statuses() {
     control("monotone-term", |spoilt| {
         let mut safety = Safety::new(1, &ALL);
         safety.on_status(1, A, G, &said(3, false, 0, 0))?;
-        // Another process of the same member may have lost a term that it had not synced.
+        // A restarted member may have lost a term that it had not synced.
         safety.on_status(if spoilt { 1 } else { 2 }, A, G, &said(2, false, 0, 0))
     });
     control("monotone-commit", |spoilt| {
@@ -188,7 +188,7 @@ fn disks(a: &Entry) {
         let index = index(if spoilt { 2 } else { 1 });
         safety.on_send(A, &message(A, B, MessageBody::AppendReply { index, reject: None }))
     });
-    // Written and not synced is not yet promised.
+    // An entry that is written but not synced must not be acknowledged.
     control("message-after-durable", |spoilt| {
         let mut safety = Safety::new(1, &ALL);
         hold(&mut safety, A, 5, NodeId(0), vec![]);
@@ -215,7 +215,8 @@ fn disks(a: &Entry) {
         let other = [(1, 1), (2, 3)];
         found(log(5, B, if spoilt { &other } else { &whole }))
     });
-    // Behind a fetched state: gone where the two part, kept where they agree.
+    // Entries after a fetched snapshot may be gone if it conflicts with the log, and must remain if
+    // it matches.
     control("durable-log", |spoilt| {
         let mut logs = log(5, B, &[]);
         let fetched = (index(1), Term(if spoilt { 1 } else { 2 }));

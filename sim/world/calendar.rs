@@ -1,4 +1,4 @@
-//! What is going to happen, in the one order that a seed has: by time, by rank, then as it was planned.
+//! The event queue. Its order is deterministic: by time, then by rank, then by insertion.
 
 use super::event::Event;
 use std::cmp::Reverse;
@@ -7,7 +7,8 @@ use std::collections::BinaryHeap;
 #[derive(Default)]
 pub struct Calendar {
     planned: u64,
-    /// Time, rank and number as one number, and where in `events` it is: they are too large to be moved about.
+    /// Each event's time, rank and sequence number packed into one key, with its position in
+    /// `events`. Events are too large to move within the heap.
     order: BinaryHeap<Reverse<(u128, usize)>>,
     events: Vec<Option<Event>>,
     free: Vec<usize>,
@@ -25,7 +26,7 @@ impl Calendar {
         self.order.push(Reverse((u128::from(at_us) << 64 | u128::from(turn), place)));
     }
 
-    /// When the next event is due.
+    /// Returns the time of the next event.
     pub fn next_us(&self) -> Option<u64> {
         self.order.peek().map(|Reverse((when, _))| (when >> 64) as u64)
     }

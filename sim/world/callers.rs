@@ -1,7 +1,7 @@
-//! What a member does with a call before its core hears of it, where users count: who it is that
-//! asks, and whether they may at all. That is the API's part, done here with the same checks in the
-//! same order, each against the state that the member has applied, and each held against the model's
-//! users at that index.
+//! Authenticates and authorizes calls before they reach the core, as the API does in production.
+//!
+//! The checks are the API's, in the same order. Each runs against the member's applied state, and
+//! its result is compared with the model's users at that index.
 
 use super::World;
 use super::slot::{Held, Step};
@@ -19,18 +19,19 @@ use quorate::types::command::AlarmAction;
 use quorate::types::{ApiError, Command, GroupId, LogIndex, Phase, StorageError};
 use std::rc::Rc;
 
-/// One lease question in so many asks for the lease's keys as well.
+/// One in this many lease TTL calls also asks for the lease's keys.
 const KEYS_ONE_IN: u64 = 2;
 
-/// Who asks, for a member.
+/// The result of resolving a credential on a member.
 enum Who {
     Is(Option<Caller>),
     Refused(ApiError),
-    /// The token's entry is not applied here yet.
+    /// The member has not yet applied the entry that created the token.
     NotYet,
 }
 
-/// What is demanded before the core hears of a call; reads are looked at when they are served.
+/// Returns the permission that a call needs before it reaches the core. Reads are checked when they
+/// are served.
 fn demanded(call: CallId, what: &Call) -> Demand {
     match what {
         Call::Write(command) => match command {
@@ -48,7 +49,7 @@ fn demanded(call: CallId, what: &Call) -> Demand {
     }
 }
 
-/// What is demanded of a read.
+/// Returns the permission that a read needs.
 fn of_read(what: &Call) -> Demand {
     match what {
         Call::Range(request) => Demand::Read(request.range.clone()),
@@ -58,8 +59,8 @@ fn of_read(what: &Call) -> Demand {
     }
 }
 
-/// On whose behalf a command goes into the log: some are let through before, and go there as the
-/// member's own.
+/// Returns the caller to record with `command` in the Raft log. Some commands are authorized
+/// beforehand and are proposed without a caller.
 fn carried(command: &Command, caller: Option<Caller>) -> Option<Caller> {
     match command {
         Command::LeaseGrant { .. }
@@ -69,7 +70,7 @@ fn carried(command: &Command, caller: Option<Caller>) -> Option<Caller> {
     }
 }
 
-/// Whether a call with this credential gets to the log, or to a barrier, whoever may do what.
+/// Returns whether the call reaches the Raft log or a read barrier regardless of its permissions.
 pub(super) fn is_let_in(credential: &Credential, what: &Call) -> bool {
     !matches!(credential, Credential::Token(_))
         && match what {
@@ -82,8 +83,8 @@ pub(super) fn is_let_in(credential: &Credential, what: &Call) -> bool {
 }
 
 impl Live {
-    /// What the product says to a demand, from the state that is applied here: the checks of each
-    /// service of the API, which are above the core.
+    /// Checks `demand` against this member's applied state, using the product's checks as the API's
+    /// services do.
     fn permits(
         &self,
         group: GroupId,
@@ -154,7 +155,7 @@ impl World {
         }
     }
 
-    /// Whom a certificate names, as users are at the member now.
+    /// Returns the caller that a certificate names, with the member's current auth revision.
     pub(super) fn caller_of_today(
         &mut self,
         m: usize,
@@ -170,7 +171,8 @@ impl World {
         }
     }
 
-    /// Takes a call up, for whoever makes it. `waited` for everything before it.
+    /// Authenticates, authorizes and dispatches a call. `waited` is true if the call has already
+    /// passed a read barrier.
     pub(super) fn admit(
         &mut self,
         m: usize,
@@ -198,7 +200,8 @@ impl World {
         };
         let demand = demanded(call, what);
         if matches!(demand, Demand::Lease(..)) && self.users_count(m, group) {
-            // The lease may have got a key meanwhile that is not its keeper's.
+            // The lease may have gained a key that the caller cannot access, so wait for a read
+            // barrier first.
             if !waited {
                 let held = Held { group, what: what.clone(), step: Step::Told(by) };
                 self.slots[m].reads.insert(call, held);
@@ -250,7 +253,8 @@ impl World {
             && self.live(m).auth(group).is_some_and(|auth| auth.is_enabled())
     }
 
-    /// What the member says to a demand, as the users say that it has applied.
+    /// Checks `demand` on member `m`, and compares the result with the model at the member's
+    /// applied index.
     pub(super) fn permits(
         &mut self,
         m: usize,
@@ -258,7 +262,8 @@ impl World {
         caller: Option<&Caller>,
         demand: &Demand,
     ) -> Result<Verdict, Violation> {
-        // Without the group there are no users either: whatever is asked next says that it is gone.
+        // Without the group there are no users. The next step of the call reports that the group is
+        // gone.
         if !self.plan.auth.on || !self.live(m).has_state(group) {
             return Ok(Ok(()));
         }
@@ -280,13 +285,13 @@ impl World {
         Ok(verdict)
     }
 
-    /// The call is answered with an error; with `never`, nothing of it gets any further later on.
+    /// Fails the call with `error`. `never` guarantees that the call will not take effect later.
     pub(super) fn refuse(&mut self, call: CallId, error: ApiError, never: bool) -> Checked {
         self.answer(call, Answer::Failed { error, never });
         Ok(())
     }
 
-    /// Reads the member's own newest state, for somebody.
+    /// Serves a read from the member's latest applied state, on behalf of `caller`.
     pub(super) fn read_now(
         &mut self,
         m: usize,
@@ -296,7 +301,8 @@ impl World {
         caller: Option<Caller>,
     ) -> Checked {
         let applied = self.live(m).applied(group);
-        // Destroyed by the applier, of which the core has not heard yet: the read says so.
+        // The applier may have destroyed the group before the core knows of it. The read then
+        // reports this.
         if self.live(m).has_state(group) {
             self.judges.history.read_from(call, applied)?;
         }

@@ -1,4 +1,4 @@
-//! Calls, from a client's decision to the answer that it hears.
+//! The life of a client call, from its start to its response.
 
 use super::World;
 use super::callers::is_let_in;
@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Of the calls that reach a member after their client has given up, one in this many is heard.
+/// A member handles one in this many of the calls that arrive after their client has given up.
 const LATE_CALLS_ONE_IN: u64 = 8;
 
-/// A put that only an alarm or a lack of service can refuse.
+/// Returns whether the call is a put that can fail only because of an alarm or unavailability.
 fn is_plain_write(call: &Call) -> bool {
     match call {
         Call::Write(Command::Put(put)) => {
@@ -28,14 +28,14 @@ fn is_plain_write(call: &Call) -> bool {
     }
 }
 
-/// The clients' calls that are open.
+/// The state shared by all clients' calls.
 #[derive(Default)]
 pub struct Calls {
-    /// Which client's each is.
+    /// The client that made each call.
     pub(super) of: BTreeMap<CallId, usize>,
-    /// Clients begin no further ones.
+    /// Whether clients have stopped starting new calls.
     pub are_over: bool,
-    /// The canary: the next successful write's revision is changed on its way to the client.
+    /// For the canary run: corrupts the revision in the response to the next successful write.
     pub(super) spoils_a_reply: bool,
 }
 
@@ -47,7 +47,7 @@ impl World {
         if let Some((group, call)) = self.next_call(c) {
             self.clients[c].step_leaves(group, &call, &mut self.judges.promises);
             self.start_call(c, group, call);
-            // One event for each call, so that a tape finds the same ones.
+            // Start one call per event, so that replaying a tape produces the same events.
             if self.clients[c].open.len() < self.plan.pipeline {
                 self.ask_later(c);
             } else {
@@ -60,7 +60,7 @@ impl World {
         self.start_patient_call(c, group, call, self.plan.timeout_us);
     }
 
-    /// The client gives up after `patience_us`, whatever its patience is otherwise.
+    /// Starts a call that times out after `patience_us` instead of the plan's timeout.
     pub fn start_patient_call(
         &mut self,
         c: usize,
@@ -80,7 +80,7 @@ impl World {
         self.clients[c].open.insert(id, open);
         let due = self.service.began_us + self.plan.election_us() * 9;
         let in_time = self.now_us + self.plan.timeout_us < self.service.ends_us;
-        // Of those that users and roles may keep out nothing is demanded.
+        // Calls that auth may reject do not count toward the liveness check.
         let let_in = !self.plan.auth.on || is_let_in(&by, &what);
         let asks = let_in && !what.is_serializable();
         if self.service.phase.is_some() && self.now_us >= due && in_time && asks {
@@ -113,9 +113,9 @@ impl World {
         what: &Rc<Call>,
         by: Credential,
     ) -> Checked {
-        // A process that stood still for minutes finds calls that were given up long ago, with
-        // their cancellation right after: most of them come to nothing. Without this a long
-        // freeze leaves a backlog that takes longer than any bound.
+        // A process that was paused for minutes finds calls that were abandoned long ago, each
+        // followed by its cancellation, so most of them have no effect. Without this, a long freeze
+        // leaves a backlog that outlasts any liveness bound.
         let given_up = self.calls.of.get(&call).is_none_or(|c| !self.clients[*c].waits_for(call));
         if given_up && !call.is_multiple_of(LATE_CALLS_ONE_IN) {
             return Ok(());
@@ -166,7 +166,7 @@ impl World {
         Ok(())
     }
 
-    /// Which group a call that is still open asks.
+    /// Returns the group of a call that is still open.
     pub(super) fn group_of_call(&self, call: CallId) -> Option<GroupId> {
         let client = *self.calls.of.get(&call)?;
         self.clients[client].open.get(&call).map(|open| open.group)
@@ -226,7 +226,8 @@ impl World {
         Ok(())
     }
 
-    /// What a probe of service has met with: see `World::probes`.
+    /// Records that a liveness probe was committed or answered, as `news` says. A probe counts as a
+    /// write once both have happened (`Service::probes`).
     pub(super) fn probe_met(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
         let Some(probe) = self.service.probes.get_mut(&(group, value.clone())) else { return };
         *probe = (probe.0 | news.0, probe.1 | news.1);
@@ -241,7 +242,7 @@ impl World {
         self.judges.history.abandon(call);
         self.clients[c].try_again(open.group, &open.call);
         let m = open.member;
-        // Of several open calls the first that fails sends the client away.
+        // With several open calls, only the first failure moves the client to another member.
         if self.clients[c].member == m {
             self.move_on(c);
         }
@@ -256,7 +257,7 @@ impl World {
         Ok(())
     }
 
-    /// A member that is as far as anybody has exactly the committed leases and keys on them.
+    /// Checks that a fully caught-up member returns exactly the committed leases and their keys.
     pub(super) fn leases_as_committed(&self, m: usize, group: GroupId, answer: &Answer) -> Checked {
         let Answer::Leases { leases, applied } = answer else { return Ok(()) };
         if *applied != self.judges.safety.committed_index(group) {
@@ -271,7 +272,7 @@ impl World {
         Ok(())
     }
 
-    /// The client tries another member of those it knows of: the cluster's.
+    /// Points the client at another current member of the cluster.
     pub fn move_on(&mut self, c: usize) {
         let known = self.members_known();
         self.clients[c].move_on(&known);

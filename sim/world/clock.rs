@@ -1,9 +1,9 @@
-//! Each member's own clock, and what it means for a process to stand still.
+//! Each member's monotonic clock, and paused processes.
 //!
-//! A core is told its member's time, never the world's: it starts anywhere, goes faster or slower
-//! than true time within the plan's bound, and may stand still while the machine does. It never
-//! goes backward, and leaves nothing out: what is asked for is a monotonic clock. Wall clocks do not
-//! exist below the API; nothing here could ask for one, so that their jumps have nothing to act on.
+//! A core sees only its member's clock, never the simulated true time. The clock starts at any
+//! value, drifts within the plan's limit, and may stop while the machine is suspended. It never
+//! goes backward or jumps. No code below the API uses a wall clock, so wall-clock jumps do not
+//! apply to this tier.
 
 use super::World;
 use super::event::Event;
@@ -13,9 +13,9 @@ use crate::plan::{MS, Plan, SECOND};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    /// What it shows when the process starts.
+    /// The clock's reading when the process starts.
     offset_us: u64,
-    /// Millionths by which it goes faster than true time.
+    /// How much faster than true time the clock runs, in parts per million.
     drift_ppm: i64,
 }
 
@@ -24,7 +24,7 @@ impl Clock {
         let mut rng = plan.stream(&format!("clock-{member}"));
         let offset_us = rng.below(10 * 24 * 3_600 * SECOND);
         let bound = plan.drift_ppm();
-        // The ends of the interval are where rules break.
+        // Favor the extremes of the range, where invariants are most likely to break.
         let drift = match rng.below(4) {
             0 => bound,
             1 => 0,
@@ -36,18 +36,18 @@ impl Clock {
         }
     }
 
-    /// What it shows so long after the process started.
+    /// Returns the clock's reading `since_us` after the process started.
     pub fn shows_us(&self, since_us: u64) -> u64 {
         let drift = since_us as i64 * self.drift_ppm / 1_000_000;
         self.offset_us + since_us.saturating_add_signed(drift)
     }
 
-    /// How long in true time what the clock calls `us` takes.
+    /// Converts a duration on this clock to true time.
     pub fn true_us(&self, us: u64) -> u64 {
         us * 1_000_000 / (1_000_000 + self.drift_ppm) as u64
     }
 
-    /// For the picture.
+    /// Describes the clock for the timeline.
     pub fn words(&self) -> String {
         format!("clock from {} s, {:+} ppm", self.offset_us / SECOND, self.drift_ppm)
     }
@@ -58,25 +58,25 @@ impl Clock {
 }
 
 impl Slot {
-    /// What the member's clock shows.
+    /// Returns the reading of the member's clock.
     pub fn now_ms(&self, now_us: u64) -> u64 {
         let stood_us = self.clock_stood_us + self.clock_stands_us(now_us);
         self.clock.shows_us(now_us - self.born_us - stood_us) / MS
     }
 
-    /// How long its clock has been standing still now.
+    /// Returns how long the clock has been stopped in the current pause.
     fn clock_stands_us(&self, now_us: u64) -> u64 {
         let until_us = self.paused_until_us.min(now_us);
         self.clock_stopped_at_us.map_or(0, |since_us| until_us.saturating_sub(since_us))
     }
 
-    /// A machine that is suspended: its clock goes on where it stood.
+    /// Stops the clock, as on a suspended machine. It later resumes from the same reading.
     pub fn stop_clock(&mut self, now_us: u64) {
         self.clock_stood_us += self.clock_stands_us(now_us);
         self.clock_stopped_at_us = Some(now_us);
     }
 
-    /// Whether the member stands still as far as this event is concerned, and why.
+    /// Returns the fault that currently keeps the member from handling an event, if any.
     pub fn held_by(&self, now_us: u64, needs_core: bool) -> Option<Fault> {
         if self.paused_until_us > now_us {
             Some(self.paused_by)
@@ -89,7 +89,7 @@ impl Slot {
 }
 
 impl World {
-    /// What happened to a member while it stood still happens to it now.
+    /// Resumes a paused member, and delivers the events that were deferred during the pause.
     pub fn wake(&mut self, m: usize) {
         let slot = &mut self.slots[m];
         if slot.held_by(self.now_us, false).is_some() {
@@ -98,8 +98,8 @@ impl World {
         slot.clock_stood_us += slot.clock_stands_us(self.now_us);
         slot.clock_stopped_at_us = None;
         let core_waits = slot.held_by(self.now_us, true).is_some();
-        // What comes from now on and can do without the core is not held up: it must not overtake
-        // what was held up before.
+        // New events that do not need the core are no longer deferred. Release the earlier ones
+        // now, so that they are not overtaken.
         let parked = std::mem::take(&mut slot.parked);
         let (waits, goes) = parked.into_iter().partition(|event| core_waits && event.needs_core());
         slot.parked = waits;
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// Puts an event aside whose member stands still; gives it back otherwise.
+    /// Defers the event if member `m` is paused or stalled, and returns it otherwise.
     pub(super) fn park(&mut self, m: usize, event: Event) -> Option<Event> {
         match self.slots[m].held_by(self.now_us, event.needs_core()) {
             Some(why) => {
@@ -121,7 +121,7 @@ impl World {
     }
 }
 
-/// Which switch makes the clocks drift.
+/// Returns the fault to which clock drift is attributed.
 pub fn drift_fault(plan: &Plan) -> Fault {
     if plan.on(Fault::ClockDriftWide) { Fault::ClockDriftWide } else { Fault::ClockDrift }
 }

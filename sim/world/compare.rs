@@ -1,6 +1,6 @@
-//! Checkers that look at much at once, and therefore now and then: a replica against the model in
-//! the middle of things, HashKV of members that have the same revision, leases that must have run
-//! out, and the clients' record judged without the log.
+//! Expensive checks that run only on a sample: replicas against the model during the run, HashKV
+//! between members at the same revision, lease expiry, and the black-box check of the client
+//! history.
 
 use super::World;
 use crate::ages;
@@ -12,24 +12,24 @@ use quorate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A replica is compared at one applied index in so many.
+/// A replica is compared with the model at one in this many applied indexes.
 const REPLICA_ONE_IN: u64 = 32;
-/// And its HashKV, which reads everything, at one in so many.
+/// HashKV, which reads all data, is compared at one in this many applied indexes.
 const HASH_KV_ONE_IN: u64 = 192;
-/// One seed in so many waits until its leases have run out.
+/// One seed in this many waits for its leases to expire.
 const RUN_OUT_ONE_IN: u64 = 4;
-/// Leases that live longer are not waited for.
+/// Maximum TTL, in seconds, of the leases whose expiry a run waits for.
 const RUN_OUT_TTL_MAX: i64 = 30;
 
-/// HashKV by (group, revision, compact revision), and who said so first.
+/// HashKV by (group, revision, compact revision), with the member that first reported it.
 pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
 
-/// How much the sampled checkers have seen.
+/// Counts of the checks that the sampled checkers performed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sampled {
     pub replicas: u64,
     pub hash_kvs: u64,
-    /// Hashes of a revision that another member had hashed too.
+    /// Number of hashes that were compared with another member's hash of the same revision.
     pub hash_pairs: u64,
     pub leases_run_out: u64,
     pub black_box_keys: u64,
@@ -37,7 +37,7 @@ pub struct Sampled {
     pub undecided: u64,
     pub updates: u64,
     pub locks: u64,
-    /// What users and roles let through, and what they refused, where they count.
+    /// Number of permission checks that passed while auth was enabled.
     pub permitted: u64,
     pub denied: u64,
 }
@@ -81,9 +81,10 @@ impl fmt::Display for Sampled {
 }
 
 impl World {
-    /// A replica that is as far as anybody has exactly the model's leases, alarms and counters.
+    /// Checks, at sampled indexes, that a fully caught-up replica has the model's leases, alarms,
+    /// revisions and users.
     pub fn compare_replica(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
-        // A disk that is damaged or about to fail is not read more than its member does.
+        // Make no extra reads from a disk that is damaged or about to fail.
         let slot = &self.slots[m];
         if slot.damaged.is_some() || slot.sabotaged.is_some() {
             return Ok(());
@@ -141,8 +142,8 @@ impl World {
         Ok(())
     }
 
-    /// Nobody keeps leases alive any more and everybody is well: within its TTL and a little more
-    /// each has to end.
+    /// Checks that every lease expires shortly after its TTL, now that the cluster is healthy and
+    /// no client renews it.
     pub fn leases_run_out(&mut self) -> Checked {
         if !self.plan.seed.is_multiple_of(RUN_OUT_ONE_IN) {
             return Ok(());
@@ -156,7 +157,7 @@ impl World {
 
     pub(super) fn wait_for_leases_to_run_out(&mut self) -> Checked {
         let due = |model: &Model| {
-            // A leader that suspects its data ends nothing.
+            // A leader expires no leases while a CORRUPT alarm is raised.
             if model.has_alarm(AlarmKind::Corrupt) {
                 return 0;
             }
@@ -182,7 +183,8 @@ impl World {
         Ok(())
     }
 
-    /// Everybody is well: what is older than the retention goes, where there is one.
+    /// Checks that a healthy cluster compacts the history that is older than the retention, if one
+    /// is set.
     pub fn history_is_short(&mut self) -> Checked {
         let kept =
             |group| Some((group, ages::kept_ms(&self.plan, self.chaos.roster.root(), group)?));
@@ -196,7 +198,7 @@ impl World {
         let left = self.groups();
         for (group, _) in kept.into_iter().filter(|(group, _)| left.contains(group)) {
             let model = self.judges.history.model(group);
-            // Who suspects its data changes nothing.
+            // No compaction runs while a CORRUPT alarm is raised.
             if !model.has_alarm(AlarmKind::Corrupt) {
                 self.judges.ages.is_short(then_us, group, model.compacted())?;
             }
@@ -204,7 +206,8 @@ impl World {
         Ok(())
     }
 
-    /// The log has said that everything was right: so must the clients' record alone.
+    /// Runs the black-box linearizability check, which uses only the client history and not the
+    /// log.
     pub fn judge_from_outside(&mut self) -> Checked {
         let verdict = self.judges.history.black_box()?;
         self.judges.sampled.black_box_keys = verdict.keys;
@@ -215,7 +218,8 @@ impl World {
         Ok(())
     }
 
-    /// The other verdict on what the log has found wrong, for the report.
+    /// Appends the black-box checker's verdict to the report of a violation that the log-based
+    /// checker found.
     pub fn second_opinion(&self, violation: &mut Violation) {
         const JUDGED_TWICE: [&str; 4] =
             ["linearizable-read", "wrong-read", "wrong-reply", "real-time-order"];

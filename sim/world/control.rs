@@ -1,9 +1,9 @@
-//! Negative controls of rules that look at whole members: a small calm world, in which one thing
-//! is not as it should be.
+//! Self-tests of the invariants that need whole members. Each uses a small, fault-free world in
+//! which one thing is wrong.
 //!
-//! Most of it is done to the world by hand. Where an observation is of the product's own making
-//! (a refusal, a restored cluster, bytes on their way), the place that makes it asks
-//! `rules::is_spoilt`, and changes what was seen, never what is concluded from it.
+//! Most tests modify the world directly. Where the product itself produces the observation, such as
+//! a refusal, a restored cluster or an encoded message, the observing code calls `rules::is_spoilt`
+//! and corrupts the observation, but never the check.
 
 use super::{Slot, World};
 use crate::faults::{Act, Fault};
@@ -33,11 +33,11 @@ use std::path::Path;
 use std::rc::Rc;
 
 const G: GroupId = GroupId::ROOT;
-/// A seed whose plan has watchers of the past. Its faults are switched off.
+/// A seed whose plan has watchers that start at past revisions. The tests disable its faults.
 const SEED: u64 = 1;
 const PAGE: usize = 4096;
 
-/// Three members that have served a few calls.
+/// Returns a world of three members that have served a few calls.
 fn small() -> World {
     small_with(|_| {})
 }
@@ -64,7 +64,7 @@ fn later(world: &mut World, us: u64) -> Checked {
     world.run_until(world.now_us + us)
 }
 
-/// Nobody asks for anything more, and all are even.
+/// Stops the clients and waits until all members have converged.
 fn calm(world: &mut World) -> Checked {
     world.calls.are_over = true;
     later(world, 2 * world.plan.timeout_us)?;
@@ -75,12 +75,12 @@ fn leader(world: &World) -> usize {
     world.leader_of(G).expect("nothing disturbs it")
 }
 
-/// A member that does not lead.
+/// Returns a member that is not the leader.
 fn follower(world: &World) -> usize {
     (leader(world) + 1) % 3
 }
 
-/// The power fails, and is back at once.
+/// Cuts the member's power and restarts it immediately.
 fn reboot(world: &mut World, m: usize) -> Checked {
     world.power_off(m);
     world.boot(m)
@@ -95,19 +95,20 @@ thread_local! {
     static FAILED: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Each says for itself what is wrong with it.
+/// Runs a self-test and records its failure instead of panicking, so that all failures are
+/// reported.
 fn collected(rule: &'static str, feed: impl Fn(bool) -> Checked) {
     if catch_unwind(AssertUnwindSafe(|| control(rule, feed))).is_err() {
         FAILED.with(|failed| failed.borrow_mut().push(format!("[{rule}] {}", take_panic())));
     }
 }
 
-/// What is done is done to a world of its own each time.
+/// Runs a self-test in which `act` corrupts the world itself. Each call of `act` gets a new world.
 fn by_hand(rule: &'static str, act: impl Fn(&mut World, bool) -> Checked) {
     collected(rule, |spoilt| act(&mut small(), spoilt));
 }
 
-/// The act is the same; what is seen of it is spoilt.
+/// Runs a self-test in which `act` stays the same and `rules::is_spoilt` corrupts the observation.
 fn seen(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
     collected(rule, |spoilt| {
         let mut world = small();
@@ -135,7 +136,8 @@ pub fn self_check() {
 fn releases() {
     by_hand("version-gate", |world, spoilt| {
         if spoilt {
-            // It gets past the refusal of its directory.
+            // Start the old release directly, bypassing the check that would refuse its data
+            // directory.
             let Slot { birth, incarnation, disk, .. } = &mut world.slots[0];
             birth.binary.supported = ClusterVersion::V1;
             let (live, _) = Live::boot(&world.plan, birth, *incarnation, &disk.fork(), 99).unwrap();
@@ -150,7 +152,7 @@ fn releases() {
         root.version = ClusterVersion::V1;
         world.chaos.roster.root = root.clone().into();
         root.version = ClusterVersion::LATEST;
-        // It stands for a member whose own release is not in question.
+        // Without a running process, the check of the member's own release is skipped.
         world.slots[0].live = None;
         world.check_version(0, &root)
     });
@@ -165,7 +167,7 @@ fn releases() {
 
 fn starts() {
     by_hand("boot", |world, spoilt| {
-        // Its settings are another cluster's from now on.
+        // Configure the member with another cluster ID.
         world.slots[0].birth.cluster.0 ^= u64::from(spoilt);
         reboot(world, 0)
     });
@@ -176,7 +178,7 @@ fn starts() {
     });
 }
 
-/// Whatever lies after the meta pages of a store is gone.
+/// Zeroes everything after the meta pages of the member's store.
 fn empty_store(world: &World, m: usize) {
     let disk = &world.slots[m].disk;
     let len = disk.contents(STORE).expect("it has one").len();
@@ -188,7 +190,7 @@ fn files() {
         if spoilt {
             empty_store(world, 0);
         }
-        // It looks at every so many events.
+        // The check runs only at every n-th event.
         for _ in 0..1_000 {
             world.check_older_checkpoint(0)?;
             world.report.trace.event(world.now_us, 0);
@@ -200,7 +202,7 @@ fn files() {
         world.check_given_up(0, &[Record::Trim { group: G, index, term: Term(1) }])
     });
     by_hand("store-structure", |world, spoilt| {
-        // From the disk: a member that has just started holds little in memory.
+        // Restart first, so that the check reads from the disk instead of the cache.
         reboot(world, 0)?;
         if spoilt {
             empty_store(world, 0);
@@ -246,14 +248,14 @@ fn bounds() {
         world.send(0, to, message)
     });
     by_hand("strange-address", |world, spoilt| {
-        // In another's name.
+        // Send a message that names another member as its sender.
         let from = if spoilt { 2 } else { 0 };
         let message = heartbeat(world, from, 1);
         world.send(0, world.slots[1].node, message)
     });
 }
 
-/// Of a term long past.
+/// Returns a heartbeat from a stale term.
 fn heartbeat(world: &World, from: usize, to: usize) -> NodeMessage {
     let body = MessageBody::Heartbeat { commit: LogIndex::ZERO, context: 0 };
     let (from, to) = (world.slots[from].node, world.slots[to].node);
@@ -352,7 +354,7 @@ fn directories() {
     seen("refused-dir-changed", other_cluster);
     by_hand("other-member-dir", |world, spoilt| {
         if spoilt {
-            // The other's directory is the member's own.
+            // Make the other member's directory a copy of this member's own.
             world.slots[1].disk = world.slots[0].disk.fork();
         }
         world.go_on(Act::OtherMemberDir { member: 0, of: 1 })
@@ -361,7 +363,7 @@ fn directories() {
         world.go_on(Act::OlderStore { member: 0 })?;
         later(world, 500 * MS)?;
         if spoilt {
-            // What is put back is no store at all.
+            // Zero the older copy, so that it is not a valid store.
             let older = &world.chaos.older[&0];
             let len = older.contents(STORE).expect("it had one").len();
             older.overwrite(STORE, 0, &vec![0; len]);
@@ -372,7 +374,7 @@ fn directories() {
 
 fn restores() {
     let restored = |world: &mut World| {
-        // Of a directory, of a store, and of a copy, as it is drawn.
+        // The draw selects the source: a data directory, a store file or a live copy.
         (0..6).try_for_each(|draw| world.go_on(Act::Restored { survivor: 0, draw }))
     };
     by_hand("restore", |world, spoilt| {
@@ -451,7 +453,7 @@ fn room() {
         let alarm = Command::Alarm(AlarmRequest { action, member, kind });
         world.start_call(0, G, Call::Write(alarm));
         later(world, SECOND)?;
-        // Who is told of no tick never looks.
+        // A member that gets no ticks never checks whether it can clear the alarm.
         let until_us = if spoilt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
         world.alarms_end(G, SECOND)
@@ -484,7 +486,7 @@ fn service() {
         world.start_call(0, G, Call::Write(grant));
         later(world, SECOND)?;
         world.calls.are_over = true;
-        // Who is told of no tick lets nothing run out.
+        // A member that gets no ticks never expires a lease.
         let until_us = if spoilt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
         world.wait_for_leases_to_run_out()

@@ -1,4 +1,4 @@
-//! Crashes between two effects: where a step's effects pass by.
+//! Injects crashes between two effects of a step.
 
 use super::World;
 use crate::effects::{Moment, Place};
@@ -8,7 +8,7 @@ use quorate::io::mem_disk::{CrashMode, CrashPlan};
 use std::fmt;
 use std::str::FromStr;
 
-/// A crash at one place of a run, and what the disk keeps.
+/// A crash at one position of a run, with the mode that decides which unsynced writes survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
     pub place: Place,
@@ -46,8 +46,8 @@ impl World {
         self.report.effects.begin(m, disk, event, kind);
     }
 
-    /// The next effect of member `m` is due. True when it crashes instead: nothing further of this
-    /// step may happen.
+    /// Records an effect that member `m` is about to perform, and crashes the member if a crash is
+    /// due. Returns true after a crash, in which case the caller must abandon the step.
     #[must_use]
     pub fn crashes_before(&mut self, m: usize, kind: Moment) -> bool {
         let disk = &self.slots[m].disk;
@@ -85,13 +85,13 @@ impl World {
         false
     }
 
-    /// The end of member `m`'s step.
+    /// Records the end of member `m`'s step, and returns true if the member crashes there.
     #[must_use]
     pub fn crashes_at_end(&mut self, m: usize) -> bool {
         self.crashes_before(m, Moment::End)
     }
 
-    /// Whether the power has failed where this run wanted it to.
+    /// Returns whether the member's disk has just lost power at this run's crash point.
     pub(super) fn is_cut_at_point(&self, m: usize) -> bool {
         let slot = &self.slots[m];
         self.decisions.point.is_some_and(|p| {
@@ -99,8 +99,9 @@ impl World {
         })
     }
 
-    /// A data directory is founded in some thirty operations, once in a member's life: a seed with
-    /// crashes in the middle of writes has some there.
+    /// May schedule a power failure during the creation of the data directory, in seeds with
+    /// `crash-in-write`. Creation takes about thirty operations and happens once per member, so
+    /// other crashes would rarely hit it.
     pub fn power_may_fail_at_birth(&mut self, m: usize) {
         let mut rng = self.plan.stream(&format!("birth-{m}"));
         if self.plan.on(Fault::CrashInWrite) && rng.chance(1, 2) {
@@ -110,7 +111,8 @@ impl World {
         }
     }
 
-    /// And once more where the next start tidies up after it.
+    /// May schedule another power failure during the next start, which cleans up after an
+    /// interrupted one.
     pub(super) fn power_may_fail_again(&mut self, m: usize) {
         let disturbed = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
         if disturbed && self.chaos.details.chance(1, 2) {
@@ -121,15 +123,15 @@ impl World {
         }
     }
 
-    /// What disturbs the cluster now, for the coverage.
+    /// Encodes the active faults for coverage.
     pub(super) fn disturbed(&self) -> u64 {
         let phase = self.service.phase.map_or(0, |p| 1 + p as u64);
         let paused = self.slots.iter().filter(|s| s.paused_until_us > self.now_us).count().min(1);
         self.net.disturbed(self.slots.len()) | phase << 4 | (paused as u64) << 8
     }
 
-    /// The point is reached: the disk keeps what its mode says, and the run goes on to its end
-    /// soon, because what the crash has broken shows at the restart and in the last reading.
+    /// Crashes the disk with the crash point's mode. This also ends the fault phase soon, because
+    /// any harm from the crash shows at the restart and in the final read.
     pub fn crash_at_point(&mut self, m: usize) {
         let Some(point) = self.decisions.point.take() else { return };
         self.slots[m].sabotaged = None;

@@ -1,4 +1,4 @@
-//! Where decisions come from: drawn by the seed, or stated by a tape; and how they are kept.
+//! Draws decisions from the seed or replays them from a tape, and records them on request.
 
 use super::event::Event;
 use super::{Point, World};
@@ -10,23 +10,23 @@ use crate::tape::{CallDecision, Decision, Script, Tape};
 use quorate::types::GroupId;
 use quorate::types::prng::Prng;
 
-/// Text of a call that a tape keeps for its reader.
+/// Maximum number of characters of a call's description on a tape.
 const SAID_MAX: usize = 160;
 
 pub struct Decisions {
-    /// What a tape says is to happen, instead of drawing it.
+    /// The tape being replayed, if any.
     pub(super) script: Option<Script>,
-    /// What was decided, if somebody wants to know.
+    /// The decisions made so far, if the run is being recorded.
     pub(super) kept: Option<Vec<Decision>>,
-    /// Where to crash, if that is what this run is for.
+    /// The run's crash point, until it is reached.
     pub(super) point: Option<Point>,
-    /// Spread of what clients and disks take: drawn anew at each event, by its time.
+    /// Generator for client and disk latencies. It is reseeded at each event from the event's time.
     pub noise: Prng,
     pub(super) noise_key: u64,
 }
 
 impl World {
-    /// The next turn of the nemesis: after a gap, or when the tape says.
+    /// Schedules the nemesis' next round, after `after_us` or at the time that the tape gives.
     pub(super) fn plan_act(&mut self, after_us: u64) {
         match &self.decisions.script {
             None => self.after(after_us, Event::Nemesis),
@@ -39,7 +39,7 @@ impl World {
         }
     }
 
-    /// What the nemesis does now, and the number that the details are drawn from.
+    /// Returns the seed for the details of the nemesis' next act, and the act.
     pub fn next_act(&mut self) -> Option<(u64, Act)> {
         if let Some(script) = &mut self.decisions.script {
             let act = script.acts.pop_front().map(|(_, word, act)| (word, act));
@@ -53,7 +53,7 @@ impl World {
         self.chaos.nemesis.next(&plan, self.slots.len()).map(|act| (word, act))
     }
 
-    /// Keeps an act that is carried out, and draws its details from its own place.
+    /// Records an act that is being carried out, and seeds the generator for its details.
     pub fn decide_act(&mut self, word: u64, act: &Act) {
         self.report.trace.event(self.now_us, Event::NEMESIS);
         self.chaos.details = Prng::new(seed::at(word, 1));
@@ -63,11 +63,11 @@ impl World {
         }
     }
 
-    /// Client `c` asks again after a pause. A tape has its own time for it, and a client that the
-    /// tape gives nothing more to do waits for the healing: then everybody asks.
+    /// Schedules client `c`'s next call after `think_us`, or at the time that the tape gives. A
+    /// client with no calls left on the tape waits until the fault phase ends.
     pub(super) fn plan_ask(&mut self, c: usize, think_us: u64) {
-        // After the healing everybody asks at once: clients that think for long would leave a group
-        // unasked until the bound is over.
+        // After the healing, cap the think time. Slow clients could otherwise leave a group without
+        // calls until the liveness bound has passed.
         let after_healing = !self.chaos.is_on && self.now_us > 0;
         let drawn = self.now_us + if after_healing { think_us.min(50 * MS) } else { think_us };
         let at = match &self.decisions.script {
@@ -84,14 +84,14 @@ impl World {
         self.at(at, Event::Ask { c });
     }
 
-    /// The call that client `c` makes now, if it makes one.
+    /// Returns the call that client `c` makes now, if any.
     pub(super) fn next_call(&mut self, c: usize) -> Option<(GroupId, Call)> {
         let plan = self.plan.clone();
         let mut groups = self.groups();
         if let Some(lull_us) =
             plan.lull_us().filter(|_| self.chaos.is_on && self.service.phase.is_none())
         {
-            // Every other one in turn: faults then meet groups that rest.
+            // Leave the even and the odd groups idle in turn, so that faults hit quiescent groups.
             let turn = self.now_us / lull_us;
             groups.retain(|group| *group == GroupId::ROOT || (group.0 + turn).is_multiple_of(2));
         }
@@ -99,7 +99,7 @@ impl World {
             && let Some(script) = &mut self.decisions.script
         {
             let Some(told) = script.calls.get_mut(&c).and_then(|calls| calls.pop_front()) else {
-                // Not yet: the disturbances last longer than planned.
+                // The fault phase is lasting longer than planned, so try again later.
                 self.plan_ask(c, MS);
                 return None;
             };
@@ -127,7 +127,7 @@ impl World {
         Some((group, call))
     }
 
-    /// All that was decided, if it was kept.
+    /// Takes the run's tape, if it was recorded.
     pub(super) fn take_tape(&mut self) -> Option<Tape> {
         let mut decisions = self.plan.decisions();
         decisions.append(self.decisions.kept.as_mut()?);

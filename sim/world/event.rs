@@ -1,4 +1,4 @@
-//! What can happen: the events of the calendar.
+//! The events of the simulation.
 
 use super::watches::Watching;
 use crate::callers::Credential;
@@ -10,23 +10,23 @@ use quorate::node::Action;
 use quorate::types::{GroupId, Incarnation, NodeId};
 use std::rc::Rc;
 
-/// One life of one member's process.
+/// Identifies one process of a member. Each start gets a new number.
 pub type Process = u64;
 
-/// How one copy of a frame travels.
+/// The route and metadata of one copy of a frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Way {
     pub from: usize,
     pub to: usize,
     pub receiver: Process,
     pub copy: Option<Fault>,
-    /// Its number in the story.
+    /// The message's ID in the trace.
     pub told: u64,
-    /// The connection it was sent on.
+    /// The connection on which the frame was sent.
     pub stream: u64,
-    /// The data directory of the process that sent it, and whether that is a wiped one.
+    /// The sender's incarnation, and whether its disk had been wiped.
     pub sender: (Incarnation, bool),
-    /// The process that sent it.
+    /// The process that sent the frame.
     pub sent_by: Process,
 }
 
@@ -39,24 +39,24 @@ pub enum Event {
         way: Way,
         what: Rc<NodeMessage>,
     },
-    /// The next piece of work of one of the member's lanes.
+    /// One of the member's workers runs its next step.
     Work {
         m: usize,
         p: Process,
         work: Work,
     },
-    /// Something the core is to be told, after a moment.
+    /// A delayed action reaches the member's core.
     Tell {
         m: usize,
         p: Process,
         action: Box<Action>,
     },
-    /// A peer has told the member that it is not who it says.
+    /// Peers have rejected the member's incarnation, so it stops.
     Refused {
         m: usize,
         p: Process,
     },
-    /// A piece of a snapshot leaves.
+    /// A snapshot chunk is sent.
     Bulk {
         m: usize,
         p: Process,
@@ -76,7 +76,7 @@ pub enum Event {
         what: Rc<Call>,
         by: Credential,
     },
-    /// A long read goes on.
+    /// A long read runs its next time slice.
     ReadOn {
         m: usize,
         p: Process,
@@ -92,18 +92,19 @@ pub enum Event {
         call: CallId,
     },
     Nemesis,
-    /// Something the nemesis has begun goes on.
+    /// A delayed part of a nemesis act is due.
     Act {
         act: Act,
     },
-    /// A process that stood still, or its core, goes on.
+    /// A paused process or a stalled core resumes.
     Wake {
         m: usize,
     },
     Restart {
         m: usize,
     },
-    /// The next step of the operator who changes releases. `refused`: a member was refused as too old.
+    /// The operator takes the next step of an upgrade. `refused` names a member that was refused as
+    /// too old.
     Upgrade {
         refused: Option<usize>,
     },
@@ -114,12 +115,14 @@ pub enum Event {
 impl Event {
     pub(super) const NEMESIS: u64 = 8;
 
-    /// Which goes first at one time: acts, so that a tape's come where the seed's came.
+    /// Orders events that have the same time. Nemesis acts come first, so that a tape replays them
+    /// in the same position as the seed.
     pub(super) fn rank(&self) -> u8 {
         u8::from(!matches!(self, Event::Nemesis))
     }
 
-    /// A number for the trace, and the process without which the event is void.
+    /// Returns the event's code for the trace, and the process, if any, that must still be running
+    /// for it to happen.
     pub(super) fn place(&self) -> (u64, Option<(usize, Process)>) {
         match self {
             Event::Tick { m, p } => (1, Some((*m, *p))),
@@ -143,7 +146,7 @@ impl Event {
         }
     }
 
-    /// The member that it happens to, if that is a running process.
+    /// Returns the member whose process handles the event, if any.
     pub(super) fn member(&self) -> Option<usize> {
         match self {
             Event::Arrive { way, .. } => Some(way.to),
@@ -151,7 +154,7 @@ impl Event {
         }
     }
 
-    /// Whether it needs the core, which stands still while its log is being synced.
+    /// Returns whether the event needs the core, which is blocked while its WAL syncs.
     pub(super) fn needs_core(&self) -> bool {
         match self {
             Event::Tick { .. }

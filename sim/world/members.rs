@@ -1,4 +1,4 @@
-//! Members: start, end, one turn, and what a turn wants done.
+//! Starts and stops members, runs their cores, and performs the resulting effects.
 
 use super::World;
 use super::clock;
@@ -29,10 +29,10 @@ use quorate::types::{
 use quorate::wal::Record;
 use std::collections::BTreeMap;
 
-/// How often a member looks after watchers that no event wakes, as in production.
+/// Interval of watch maintenance, as in production. It serves the watchers that no event wakes.
 pub const UPKEEP_US: u64 = 100 * MS;
 
-/// The longest that one step of applying takes once everything is healed.
+/// Maximum duration of one apply step in a fault-free phase.
 const CALM_APPLY_US: u64 = 3_000;
 
 impl World {
@@ -42,7 +42,7 @@ impl World {
     pub fn up(&self) -> Vec<usize> {
         (0..self.slots.len()).filter(|m| self.slots[*m].condition == Condition::Up).collect()
     }
-    /// The slot of a member of one cluster.
+    /// Returns the slot index of member `node` of `cluster`.
     pub fn index_of(&self, cluster: ClusterId, node: NodeId) -> Option<usize> {
         self.slots.iter().position(|s| s.node == node && s.birth.cluster == cluster)
     }
@@ -89,7 +89,7 @@ impl World {
             Err(error) => return broken!("boot", format!("member {m}: {error}")),
         };
         let (node, wiped) = (slot.node, slot.wiped);
-        // Damage that nobody has read yet is there all the same.
+        // Injected damage exists even if the member has not read it yet.
         let damaged = slot.damaged.is_some();
         slot.live = Some(live);
         slot.condition = Condition::Up;
@@ -113,7 +113,7 @@ impl World {
         let found = found.logs;
         for (group, log) in &found {
             let Some(said) = self.live(m).said(*group) else { continue };
-            // Who has nobody to ask campaigns at once: its own vote is on the way to the disk.
+            // A sole voter campaigns immediately, so its own vote may not be on disk yet.
             let alone = said.conf.voters == [node] && !said.conf.is_joint();
             let campaigns = alone && (said.term, said.vote) == (log.hard.term.next(), node);
             ensure!(
@@ -137,7 +137,7 @@ impl World {
         self.end_turn(m)
     }
 
-    /// Ends the member's process. What its disk keeps is the caller's business.
+    /// Ends the member's process. The caller decides which writes survive on its disk.
     pub fn stop_process(&mut self, m: usize) {
         let slot = &mut self.slots[m];
         slot.live = None;
@@ -152,7 +152,7 @@ impl World {
             let members = self.slots.len();
             self.report.coverage.step(group, m, members, Facet::default(), disturbed);
         }
-        // Whoever is connected learns of it, unless the link is cut.
+        // Connected peers notice the closed connection, unless the link is cut.
         let node = self.slots[m].node;
         for other in 0..self.slots.len() {
             if other != m
@@ -174,8 +174,8 @@ impl World {
         }
     }
 
-    /// Hands the core one action. What it wants is done at the end of its turn: at once, or a
-    /// moment later together with what else comes in until then.
+    /// Passes one action to the core. Its effects are performed when the iteration ends:
+    /// immediately, or `turn_us` later together with those of other actions.
     pub fn act(&mut self, m: usize, action: Action) -> Checked {
         let turn_us = self.plan.turn_us;
         let now_ms = self.slots[m].now_ms(self.now_us);
@@ -203,7 +203,7 @@ impl World {
         self.perform(m, effects)
     }
 
-    /// Looks at a member's replicas: at all, unless it is known to which ones something has happened.
+    /// Checks a member's replicas: those in `stepped`, or all of them if it is `None`.
     fn inspect(&mut self, m: usize, stepped: Option<&BTreeMap<GroupId, Stepped>>) -> Checked {
         self.tell_state(m);
         let slot = &self.slots[m];
@@ -240,7 +240,7 @@ impl World {
         Ok(())
     }
 
-    /// Does what the core or a lane wants, in that order, and sets the lanes going.
+    /// Performs the effects of the core or a worker in order, then schedules the workers.
     pub fn perform(&mut self, m: usize, effects: Vec<Effect>) -> Checked {
         for effect in effects {
             if let Some(kind) = Moment::of(&effect)
@@ -253,7 +253,7 @@ impl World {
                 return self.stopped(m, reason);
             }
             self.act_on(m, effect)?;
-            // Whoever it answers may have found its disk damaged.
+            // Serving a response may have hit damage on the disk and stopped the member.
             if self.slots[m].live.is_none() {
                 return Ok(());
             }
@@ -293,7 +293,7 @@ impl World {
             _ => {}
         }
         let outside = match effect {
-            // It hears of it in a moment.
+            // The core receives the action after a short delay.
             Effect::Core(action) => {
                 self.tell(m, action);
                 None
@@ -335,7 +335,7 @@ impl World {
                     self.live(m).forget(group);
                     self.break_streams(m, Some(group));
                 }
-                // No stream to a removed member is kept.
+                // Close all streams to removed members.
                 for id in &root.removed {
                     self.disconnect(m, *id);
                 }
@@ -350,8 +350,8 @@ impl World {
         Ok(())
     }
 
-    /// Whoever has an answer finds it done: watchers were told of a write, and the member acts on an
-    /// alarm or a change of the root.
+    /// Checks that a response is not sent too early. A write must have been published to watchers,
+    /// and the core must have acted on an alarm or a change of the root state.
     fn is_done(&mut self, m: usize, token: Token, answer: &Result<Answer, ApiError>) -> Checked {
         if let Ok(Answer::Applied { revision, .. }) = answer
             && let Some(group) = self.group_of_call(token.0)
@@ -388,14 +388,14 @@ impl World {
         }
     }
 
-    /// Entries are committed: what they do is known from here on.
+    /// Checks the committed entries of an apply job, and applies the new ones to the model.
     fn commits(&mut self, m: usize, job: &ApplyJob) -> Checked {
         let node = self.slots[m].node;
         if self.slots[m].wiped {
             return broken!("wiped-applies", format!("{node} was wiped and applies entries"));
         }
         self.check_entries(m, job)?;
-        // Of a group that is just being dropped nothing is known.
+        // A group that is being dropped has no status.
         let said = self.live(m).said(job.group);
         let term = said.map_or(Term(u64::MAX), |said| said.term);
         for entry in self.judges.safety.on_apply(node, job.group, term, &job.entries)? {
@@ -421,23 +421,25 @@ impl World {
         Ok(())
     }
 
-    /// A member compacts by itself.
+    /// Checks an automatic compaction against the retention.
     pub fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
         self.note(|| format!("{m} group {group}: {progress}"));
-        // It begins; who has fetched a state or lost its disk has watched for as long itself.
+        // Check only the start of a compaction. A member that has fetched a snapshot or lost its
+        // disk must also have waited for the whole retention itself.
         if progress.took_ms.is_some() {
             return Ok(());
         }
         let roots = self.live(m).roots.clone();
         let kept = roots.iter().filter_map(|root| ages::kept_ms(&self.plan, root, group)).min();
-        // Its clock counts whole milliseconds, from the one before.
+        // The member's clock rounds down to whole milliseconds, so allow one less.
         let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
         self.judges.ages.compacts(self.now_us, keep_us, group, progress.revision)
     }
 
-    /// A replica says something that is worth a line.
+    /// Records an event that a Raft replica logs, and fails if it reports a bad message.
     pub fn noted(&mut self, m: usize, group: GroupId, note: &Note) -> Checked {
-        // Who has lost its disk no longer has what a late copy speaks of.
+        // A wiped member may legitimately reject a late copy, because it has lost the entries that
+        // the copy refers to.
         let is_bad = matches!(note, Note::BadMessage { .. });
         if is_bad && !self.slots[m].wiped {
             return broken!("bad-message", format!("member {m} group {group}: {note}"));
@@ -459,12 +461,12 @@ impl World {
         }
     }
 
-    /// A member wants to end of its own accord.
+    /// Handles a member that stops by itself, and checks that it had a reason.
     pub(super) fn stopped(&mut self, m: usize, reason: StopReason) -> Checked {
         let wiped = self.slots[m].wiped;
         self.note(|| format!("{m} stops: {reason:?}"));
         if reason == StopReason::Removed && self.is_removed(m) {
-            // For good, unless it is started again by somebody who does not know better.
+            // The member stays down, unless the `removed-returns` fault restarts it.
             self.slots[m].disk.kill_process();
             self.stop_process(m);
             self.slots[m].condition = Condition::Gone(Gone::Removed);
@@ -477,8 +479,8 @@ impl World {
             self.plan_restart(m, self.now_us + self.plan.tick_us);
             return Ok(());
         }
-        // A late heartbeat of the leader tells a wiped member the same as a refusal: what it had
-        // acknowledged is gone.
+        // A wiped member may also learn from a late heartbeat, instead of a refusal, that it has
+        // lost entries that it had acknowledged.
         let told = matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
         ensure!(wiped && told, "unwanted-stop", "member {m} stops by itself: {reason:?}");
         self.report.faults.mattered(Fault::Wipe);
@@ -487,7 +489,7 @@ impl World {
         Ok(())
     }
 
-    /// What an operation costs on this member's disk now.
+    /// Draws the current latency of an operation on this member's disk.
     pub fn disk_us(&mut self, m: usize, base_us: u64) -> u64 {
         let slow = self.slots[m].slow_until_us > self.now_us;
         if slow {
@@ -497,7 +499,7 @@ impl World {
         if slow { spread * 30 + 20 * MS } else { spread }
     }
 
-    /// Puts the next step of every lane on the calendar that has one.
+    /// Schedules the next step of every idle worker that has work.
     pub fn kick(&mut self, m: usize) {
         let p = self.slots[m].process;
         let now_ms = self.slots[m].now_ms(self.now_us);
@@ -529,7 +531,7 @@ impl World {
             if is_change {
                 self.stall_apply(m);
             }
-            // In the calm nobody is asked for more than can be done.
+            // In a fault-free phase, applying must be fast enough to keep up with the load.
             let most_us = if self.net.is_calm() { CALM_APPLY_US } else { u64::MAX };
             let delay = 1 + self.decisions.noise.below(self.plan.apply_us.min(most_us));
             self.after(delay, Event::Work { m, p, work: Work::State });
@@ -540,8 +542,7 @@ impl World {
         }
     }
 
-    /// A disk or a file has failed the member: it must stop. Whether that was meant to happen is
-    /// known here.
+    /// Stops a member after a storage error, and checks that an injected fault explains the error.
     pub fn storage_error(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         self.report.effects.drain(m, &self.slots[m].disk);
         self.report.coverage.reached("stopped-by-disk");
@@ -559,8 +560,8 @@ impl World {
         self.report.faults.mattered(fault);
         self.note(|| format!("{m} stops while at {doing}: {error}"));
         self.slots[m].disk.clear_faults();
-        // Either the machine goes down as well, or only the process ends and the system's cache
-        // stays, with whatever a failed sync has left in it.
+        // Either the machine goes down too, or only the process ends. In that case the page cache
+        // survives, with whatever a failed sync left in it.
         match (fault, self.chaos.details.chance(1, 2)) {
             _ if at_point => self.crash_at_point(m),
             (Fault::DiskError | Fault::IoError, true) => self.slots[m].disk.kill_process(),

@@ -1,4 +1,4 @@
-//! Messages between members, from the sender's turn to the receiver's.
+//! Sends messages between members and delivers them to the receiver's core.
 
 use super::World;
 use super::event::{Event, Process, Way};
@@ -13,14 +13,15 @@ use quorate::node::Action;
 use quorate::types::{GroupId, Message, MessageBody, NodeId};
 use std::rc::Rc;
 
-/// Copies that wait for a member to lead, at most; beyond, a new one takes another's place.
+/// Maximum number of copies held for one member until it becomes leader. Beyond that, a new copy
+/// replaces an old one.
 const KEPT_MAX: usize = 64;
 
-/// A copy of a message that waits until its receiver leads.
+/// A copy of a message that is held until its receiver becomes leader.
 pub struct Kept {
     way: Way,
     what: Rc<NodeMessage>,
-    /// How long after that it arrives.
+    /// Delay between the receiver's election and the copy's arrival.
     after_us: u64,
 }
 
@@ -62,7 +63,7 @@ impl World {
         let receiver = self.slots[to].process;
         let sender = (self.slots[from].incarnation, self.slots[from].wiped);
         let flights = self.net.send(self.now_us, from, to, &what, &mut self.report.faults);
-        // What arrives is what the bytes say.
+        // Check that the message survives encoding and decoding.
         let mut bytes = BytesMut::with_capacity(256);
         what.encode(&mut bytes);
         if is_spoilt("codec")
@@ -99,13 +100,13 @@ impl World {
         if kept.len() < KEPT_MAX {
             return kept.push(copy);
         }
-        // Some of what was said long ago stays.
+        // Replace a random copy, so that some very old ones remain.
         let at = (copy.after_us % KEPT_MAX as u64) as usize;
         let gone = std::mem::replace(&mut kept[at], copy);
         self.report.trace.met(gone.way.told, self.now_us, Fate::Lost(Fault::TurnReplay));
     }
 
-    /// A member leads from now on: what was once said to it about the group is said again.
+    /// Replays the held copies about `group` to member `m`, which has just become its leader.
     pub(super) fn say_again(&mut self, m: usize, group: GroupId) {
         let Some(kept) = self.chaos.kept.get_mut(&m) else { return };
         let is_about = |copy: &Kept| match &*copy.what {
@@ -119,21 +120,21 @@ impl World {
         }
     }
 
-    /// A frame that never set out.
+    /// Records in the trace a frame that was never sent.
     fn told_lost(&mut self, from: usize, to: usize, what: &Rc<NodeMessage>, fate: Fate) {
         let told = self.report.trace.sent(self.now_us, (from, to), what, None, self.now_us);
         self.report.trace.met(told, self.now_us, fate);
     }
 
-    /// Words of a leader that is down, that leads no more or that stands still over its disk, again and
-    /// again for seconds, are as good as a leader that lives and cannot hear: nobody could tell, so
-    /// nobody else would be elected.
+    /// Returns whether a late copy could pass for a sign of life from a leader that is down,
+    /// deposed or stalled on its disk. Seconds of such copies are indistinguishable from a live
+    /// leader that cannot receive, so no other member would be elected.
     fn speaks_for_nobody(&self, from: usize, sent_by: Process, what: &NodeMessage) -> bool {
         let slot = &self.slots[from];
         let Some(live) = slot.live.as_ref().filter(|_| slot.process == sent_by) else {
             return true;
         };
-        // Any frame stands for the heartbeats of the groups that rest under its sender.
+        // Any frame counts as a heartbeat for the quiescent groups that its sender leads.
         if live.group_ids().len() > 1 {
             return true;
         }
@@ -156,7 +157,7 @@ impl World {
             return self.stray(to, what);
         }
         let is_late = copy.is_some_and(Fault::is_late_copy);
-        // A late copy comes whatever became of the connection it was sent on.
+        // A late copy arrives even if its connection was reset.
         if let Err(why) = self.net.arrives(from, to, stream)
             && (!is_late || !self.net.open(from, to))
         {
@@ -164,12 +165,14 @@ impl World {
             self.report.trace.met(told, self.now_us, Fate::Lost(why));
             return Ok(());
         }
-        // But it needs one, and nobody shakes hands with a member that was wiped.
+        // A late copy may reach a new process, but not a wiped member, with which no peer would
+        // connect.
         if (!is_late || slot.wiped) && receiver != slot.process {
             self.report.trace.met(told, self.now_us, Fate::Reset);
             return Ok(());
         }
-        // What is promised of a phase is promised without copies that speak for nobody.
+        // Liveness is not promised while stale copies pose as a live leader, so drop them in
+        // fault-free phases.
         if is_late
             && (self.service.phase.is_some() || !self.chaos.is_on)
             && self.speaks_for_nobody(from, sent_by, what)
@@ -203,8 +206,8 @@ impl World {
 }
 
 impl World {
-    /// Questions for a vote meet the log that their voter has now, unless something before them in
-    /// the frame changes it.
+    /// Records the vote requests in a frame with the end of the voter's log. That end is unknown if
+    /// an earlier message in the frame may change it.
     fn questions_arrive(&mut self, to: usize, messages: &[Message]) {
         let slot = &self.slots[to];
         let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return };
@@ -222,7 +225,7 @@ impl World {
     }
 }
 
-/// What of a frame was not kept: `None` when all of it was.
+/// Returns the part of the frame `whole` that is not in `kept`, or `None` if nothing was dropped.
 fn without(whole: NodeMessage, kept: Option<&NodeMessage>) -> Option<NodeMessage> {
     match (whole, kept) {
         (NodeMessage::Raft(all), Some(NodeMessage::Raft(kept))) => {

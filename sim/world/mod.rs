@@ -1,9 +1,9 @@
-//! The loop: one calendar of events, one clock, whole members.
+//! The event loop of the `members` tier: one event queue, one clock, and whole members.
 //!
-//! Every thing that takes time in production is an event of its own here: a message's arrival, a
-//! WAL write, its sync, an apply job, one step of a checkpoint, a compaction or a snapshot. Between
-//! any two of them a member can crash, and everything it had not synced is then in doubt. The
-//! clock moves only between events; nothing else is allowed to know the time.
+//! Everything that takes time in production is a separate event here: a message's arrival, a WAL
+//! write, its sync, an apply job, and each step of a checkpoint, compaction or snapshot. A member
+//! can crash between any two events, and may then lose whatever it had not synced. The clock
+//! advances only between events, and is the only source of time.
 
 mod calendar;
 mod callers;
@@ -58,10 +58,11 @@ use std::rc::Rc;
 use std::time::Duration;
 use watches::Watchers;
 
-/// One seed in this many is judged from outside as well, and every one that is played alone.
+/// One seed in this many also gets the black-box check, as does every seed that runs on its own.
 const BLACK_BOX_ONE_IN: u64 = 4;
 
-/// One cluster and all that acts on it. What belongs together is in one field, next to what works on it.
+/// One cluster with its network, clients, faults and checkers. Each field's type is defined next to
+/// the code that uses it.
 pub struct World {
     pub plan: Rc<Plan>,
     pub now_us: u64,
@@ -79,18 +80,18 @@ pub struct World {
     pub report: Report,
 }
 
-/// Who says that something is wrong.
+/// The checkers.
 pub struct Judges {
     pub history: History,
     pub safety: Safety,
     pub promises: Promises,
     pub ages: Ages,
     hash_kvs: HashKvs,
-    /// How much the sampled ones have seen.
+    /// Counts of the checks that the sampled checkers performed.
     pub sampled: Sampled,
 }
 
-/// What is told at the end. Nothing is decided by it.
+/// The trace, coverage and statistics that a run reports at its end.
 pub struct Report {
     pub faults: Counters,
     pub trace: Trace,
@@ -100,12 +101,12 @@ pub struct Report {
     pub snapshots: u64,
 }
 
-/// Plays one seed to its end.
+/// Runs one seed to its end.
 pub fn play(plan: Plan, job: &Job) -> Outcome {
     play_world(World::new(plan, job))
 }
 
-/// Plays a seed with one reply spoilt on its way.
+/// Runs a seed with one response corrupted, as a canary.
 pub fn play_spoilt(plan: Plan) -> Outcome {
     let mut world = World::new(plan, &Job { verbose: true, ..Job::default() });
     world.calls.spoils_a_reply = true;
@@ -123,7 +124,7 @@ fn play_world(mut world: World) -> Outcome {
         }
         Err(_) => Checked::err(broken!("panic", run::take_panic())),
     };
-    // What has panicked may do so again when it is asked how it is.
+    // After a panic, reading the final state may panic again.
     let last = catch_unwind(AssertUnwindSafe(|| world.last())).unwrap_or_default();
     let (lines, told) = world.report.trace.take_story(world.now_us, last);
     let tape = world.take_tape();
@@ -215,7 +216,8 @@ impl World {
     pub fn after(&mut self, delay_us: u64, event: Event) {
         self.at(self.now_us + delay_us, event);
     }
-    /// The core is told something, if its process still lives then.
+    /// Delivers `action` to the member's core after `delay_us`, if the same process is still
+    /// running.
     pub fn tell_after(&mut self, delay_us: u64, m: usize, action: Action) {
         let p = self.slots[m].process;
         self.after(delay_us, Event::Tell { m, p, action: Box::new(action) });
@@ -231,14 +233,14 @@ impl World {
         }
     }
 
-    /// All members start, and clients and watchers begin to ask.
+    /// Starts all members, clients and watchers.
     fn begin(&mut self) -> Checked {
         self.inherit()?;
         for m in 0..self.plan.members {
             self.power_may_fail_at_birth(m);
             self.boot(m)?;
         }
-        // The power may have failed under any of them.
+        // Any of the members may have lost power while starting.
         while self.up().is_empty() {
             self.next_event()?;
         }
@@ -258,8 +260,8 @@ impl World {
     fn run(&mut self) -> Checked {
         self.begin()?;
         assert!(!is_spoilt("panic"), "the canary");
-        // The cluster first comes to life undisturbed, so that its members know each other's data
-        // directories; disturbances of that are seeds' whose first fault comes early.
+        // Let the cluster start undisturbed, so that the members learn each other's incarnations.
+        // Seeds whose first fault comes early still disrupt this.
         self.chaos.nemesis.turn();
         let gap = self.chaos.nemesis.gap_us(&self.plan);
         self.plan_act(self.plan.election_us() * 3 + gap);
@@ -270,7 +272,7 @@ impl World {
             if self.run_to(end_us, |w| w.now_us >= w.chaos.ends_us)? {
                 break;
             }
-            // While the whole world stood still there was no chaos.
+            // Time during which all members were frozen does not count toward the fault phase.
             end_us += std::mem::take(&mut self.chaos.frozen_us);
         }
         if self.service.phase.is_none() && self.now_us < self.chaos.ends_us {
@@ -283,7 +285,7 @@ impl World {
         self.finale()
     }
 
-    /// Plays events up to a point in time.
+    /// Runs events until `end_us`.
     pub fn run_until(&mut self, end_us: u64) -> Checked {
         while self.calendar.next_us().is_some_and(|at_us| at_us <= end_us) {
             self.next_event()?;
@@ -293,14 +295,14 @@ impl World {
         Ok(())
     }
 
-    /// What is done between two events has a place of its own: the event before it may be a turn
-    /// of the nemesis of which nothing comes, and which a tape does not have.
+    /// Reseeds the noise for code that runs between events. Otherwise the noise would depend on the
+    /// previous event, which may be a nemesis round without an act, and a tape omits those.
     fn settle_noise(&mut self) {
         self.decisions.noise =
             Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), u64::MAX));
     }
 
-    /// Plays events until `done` says so; false when the time runs out first.
+    /// Runs events until `done` returns true. Returns false if `end_us` comes first.
     pub fn run_to(
         &mut self,
         end_us: u64,
@@ -335,12 +337,12 @@ impl World {
             },
             None => event,
         };
-        // A turn of the nemesis is an event only when something comes of it (`disturb`).
+        // A nemesis round counts as an event only if it produces an act (`disturb`).
         if kind != Event::NEMESIS {
             self.report.trace.event(self.now_us, kind);
         }
-        // Noise belongs to a time and a place: a decision that is taken away elsewhere does not
-        // change it.
+        // Derive the noise from the time and location, so that removing a decision elsewhere does
+        // not change it.
         let place = target.map_or(0, |(m, _)| m as u64 + 1) << 8 | kind;
         self.decisions.noise =
             Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), place));

@@ -1,6 +1,6 @@
-//! Reads in turns, as the API does them: a few keys at a time, while the member goes on applying,
-//! compacting and writing checkpoints. The answer is that of the state that the read began with, or
-//! that a txn's range saw.
+//! Runs reads in time slices, as the API does: a few keys at a time, while the member keeps
+//! applying, compacting and checkpointing. The response must reflect the state in which the read
+//! began, or the state that a transaction's range saw.
 
 use super::World;
 use super::event::Event;
@@ -12,23 +12,23 @@ use quorate::types::reply::{KeyValue, RangeReply};
 use quorate::types::{ApiError, GroupId, LogIndex};
 use std::collections::VecDeque;
 
-/// Keys of one turn.
+/// Maximum number of keys read in one time slice.
 const STEPS_MAX: u64 = 24;
 
-/// One read under way at a member.
+/// A read in progress on a member.
 pub struct Reading {
-    /// A txn's compares, until they are decided.
+    /// The transaction's comparisons, until they are evaluated.
     txn: Option<TxnRead>,
     left: VecDeque<RangeRead>,
-    /// How long the next range's values are, once it was gone through for that.
+    /// Total value size of the next range, once a first pass has measured it.
     measured: Option<usize>,
-    /// What was counted or read of it so far.
+    /// Bytes of the current range that have been measured or read so far.
     bytes: usize,
     kvs: Vec<KeyValue>,
     done: Vec<RangeReply>,
-    /// Without what is in `done`.
+    /// The response, still without the ranges in `done`.
     answer: Answer,
-    /// Who reads which state, where that decides on what may be shown.
+    /// The group, applied index and caller, for checking that the caller may see the result.
     shown: Option<(GroupId, LogIndex, Option<Caller>)>,
 }
 
@@ -46,7 +46,7 @@ impl Reading {
         }
     }
 
-    /// Goes on for about `steps`; whether that was all.
+    /// Reads about `steps` more keys, and returns whether the read is complete.
     fn turn(&mut self, steps: usize) -> Result<bool, ReadError> {
         if let Some(txn) = &mut self.txn {
             if let (Some((reply, late)), Answer::ReadTxn { reply: found, .. }) =
@@ -86,8 +86,8 @@ impl Reading {
         Ok(self.left.is_empty())
     }
 
-    /// Moves the read to a newer view, as for a client that has stalled. One whose revision is
-    /// compacted stays where it is.
+    /// Moves the read to a newer view, as happens when a client stalls. If its revision has been
+    /// compacted, the read keeps the old view.
     fn suspend_and_resume(&mut self, view: KeyspaceView) {
         if let Some(read) = self.left.front_mut().filter(|_| self.measured.is_some())
             && let Some(Ok(resumed)) = read.suspend().map(|suspended| suspended.resume(view))
@@ -109,7 +109,7 @@ impl Reading {
 }
 
 impl World {
-    /// Begins to read for a client, from the member's newest state.
+    /// Starts a client's read on the member's latest applied state.
     pub(super) fn begin_read(
         &mut self,
         m: usize,
@@ -120,7 +120,7 @@ impl World {
     ) -> Checked {
         let live = self.live(m);
         let Some(view) = live.view(group) else {
-            // Not heard of yet, or destroyed.
+            // The member does not know the group yet, or has destroyed it.
             return self.refuse(call, ApiError::KeyspaceNotFound, false);
         };
         let (revision, applied) = (view.revision(), live.applied(group));
@@ -144,7 +144,7 @@ impl World {
         self.read_on(m, call)
     }
 
-    /// Reads what the ranges of a txn saw that was applied.
+    /// Reads the deferred ranges of a transaction that has been applied.
     pub(super) fn read_late(
         &mut self,
         m: usize,
@@ -159,9 +159,9 @@ impl World {
         self.read_on(m, call)
     }
 
-    /// The next turn of a read.
+    /// Runs the next time slice of a read.
     pub(super) fn read_on(&mut self, m: usize, call: CallId) -> Checked {
-        // Given up meanwhile.
+        // The client may have abandoned the call.
         let Some(mut reading) = self.slots[m].readings.remove(&call) else { return Ok(()) };
         let steps = self.decisions.noise.between(1, STEPS_MAX) as usize;
         if let Some((group, ..)) = reading.shown.as_ref().filter(|_| steps.is_multiple_of(8))

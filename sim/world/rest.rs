@@ -1,5 +1,6 @@
-//! What members do when nobody asks for anything and all is well. No answer depends on it, so it is looked
-//! at for its own sake: they save what they have, remove what is compacted, lead on, and let groups rest.
+//! Checks the background work of an idle, healthy cluster. No response depends on this work, so it
+//! needs its own checks: members must checkpoint, remove compacted versions, keep their leaders,
+//! and quiesce their groups.
 
 use super::World;
 use crate::plan::MS;
@@ -8,23 +9,23 @@ use crate::safety::{Checked, ensure};
 use quorate::types::{GroupId, Term};
 use std::collections::BTreeMap;
 
-/// Members that wait longer before they save by themselves are not waited for.
+/// Members with a longer idle-checkpoint interval than this are not checked.
 const IDLE_MS_MAX: u64 = 1_000;
 
 impl World {
     pub fn rests(&mut self) -> Checked {
-        // A rolling restart goes on when the faults are over.
+        // A rolling restart may continue after the fault phase.
         let last_stop = self.now_us + 2 * self.plan.election_us() * self.slots.len() as u64;
         self.run_to(last_stop, |world| {
             !world.slots.iter().any(|slot| slot.rolling && slot.live.is_some())
         })?;
-        // Who leads may just have been removed.
+        // The leader may have just been removed.
         self.run_until(self.now_us + 3 * self.plan.election_us())?;
-        // Where all who are left are needed, and nobody asks before he stands, votes are split for longer.
+        // Split votes last longer when every remaining member is needed and pre-vote is off.
         let is_led = |world: &World| world.groups().iter().all(|g| world.leader_of(*g).is_some());
         self.run_to(self.now_us + self.bound_us(), is_led)?;
-        // The one crash that a run is played for (`Point`) may fall into the rest, and so may the moment at
-        // which a member finds the damage that was done to it.
+        // A member may still stop during the idle period, at the run's crash point (`Point`) or
+        // because it finds injected damage.
         let stops = |world: &World| {
             let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
             (world.report.restarts, found.count())
@@ -32,7 +33,7 @@ impl World {
         let (terms, stops_before, began_us) = (self.terms(), stops(self), self.now_us);
         let idle_ms = |world: &World, m: usize| {
             let live = world.slots[m].live.as_ref();
-            // Who has found its data damaged or suspects it does nothing more.
+            // A member that has found or suspects damage does no more background work.
             let is_well = world.slots[m].damaged.is_none() && !world.is_removed(m);
             live.filter(|_| is_well).map(|live| live.member.state.bounds.idle_ms)
         };
@@ -43,7 +44,8 @@ impl World {
         let rested = |world: &World| members.iter().all(|m| world.unrest(*m).is_none());
         let mut left = u64::MAX;
         let is_done = loop {
-            // With a tiny cache every few versions that are removed need a checkpoint of their own.
+            // Keep waiting while there is progress. With a tiny cache, every few removed versions
+            // need a checkpoint.
             let before = std::mem::replace(&mut left, self.versions_held(&members));
             if left >= before {
                 break false;
@@ -55,7 +57,7 @@ impl World {
         let unrest = members.iter().find_map(|m| self.unrest(*m));
         ensure!(is_done || unrest.is_none(), "restless", "{}", unrest.unwrap_or_default());
         for &m in &members {
-            // A log that is at work is looked at when it is done.
+            // A busy WAL is checked when it finishes its work.
             let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
             if log.is_some_and(|log| log.waiting() == 0 && !log.needs_upkeep()) {
                 self.check_log_length(m)?;
@@ -63,7 +65,8 @@ impl World {
         }
         self.groups_rest()?;
         let now = self.terms();
-        // Who has only just joined is handed its share of the keyspaces.
+        // Leaders may change when a member that has just joined receives its share of the
+        // keyspaces.
         let is_new = self.slots.iter().any(|it| it.born_us + self.plan.election_us() > began_us);
         ensure!(
             (now == terms || is_new || stops(self) != stops_before) && !is_spoilt("calm-election"),
@@ -73,7 +76,7 @@ impl World {
         Ok(())
     }
 
-    /// The members on which the group is awake.
+    /// Returns the members on which the group is not quiescent.
     fn awake(&self, group: GroupId) -> Vec<usize> {
         let is_awake = |m: &usize| {
             let live = self.slots[*m].live.as_ref();
@@ -87,7 +90,8 @@ impl World {
         for group in self.groups().into_iter().skip(1) {
             let rests =
                 |world: &World| world.awake(group).is_empty() || !world.groups().contains(&group);
-            // While one lease after the other ends, or the log is told how they run down, the group has work.
+            // The group stays busy while leases are expiring or their remaining TTLs are being
+            // checkpointed.
             let leases = |world: &World| world.judges.history.model(group).leases_left();
             let mut left = leases(self);
             while !self.run_to(self.now_us + self.bound_us(), rests)? && leases(self) < left {
@@ -103,7 +107,8 @@ impl World {
         Ok(())
     }
 
-    /// The leader of a group that rests loses its power, if the others can do without it.
+    /// Cuts the power of a quiescent group's leader, if a quorum remains, and checks that the group
+    /// elects a new one.
     pub fn resting_leader_dies(&mut self) -> Checked {
         let Some(&group) = self.groups().get(1) else { return Ok(()) };
         let Some(m) = self.leader_of(group) else { return Ok(()) };
@@ -127,13 +132,13 @@ impl World {
         Ok(())
     }
 
-    /// Of all groups, by these members.
+    /// Returns the total number of key versions on these members, over all groups.
     fn versions_held(&self, members: &[usize]) -> u64 {
         let live = members.iter().filter_map(|m| self.slots[*m].live.as_ref());
         live.flat_map(|live| live.versions()).map(|(_, held)| held).sum()
     }
 
-    /// The newest term of each group.
+    /// Returns the highest term of each group.
     fn terms(&self) -> BTreeMap<GroupId, Term> {
         let mut terms = BTreeMap::new();
         for live in self.slots.iter().filter_map(|slot| slot.live.as_ref()) {
@@ -146,18 +151,19 @@ impl World {
         terms
     }
 
-    /// What a member has yet to do by itself.
+    /// Describes the background work that member `m` has not finished, if any.
     fn unrest(&self, m: usize) -> Option<String> {
         let slot = &self.slots[m];
         let live = slot.live.as_ref()?;
         let applier = live.applier();
-        // While something comes now and then, only the log's length asks for checkpoints.
+        // While entries still arrive occasionally, only the WAL's length triggers checkpoints.
         let idle_ms = slot.now_ms(self.now_us).saturating_sub(live.member.state.idle_at_ms());
         let unsaved = applier.unsaved_entries();
         if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_spoilt("restless") {
             return Some(format!("member {m} rests and has {unsaved} entries in memory alone"));
         }
-        // It is shortened at a checkpoint's end: what has changed since may yet take the free space.
+        // The file is shrunk at the end of a checkpoint. Changes since then may still use the free
+        // space.
         if unsaved == 0 && applier.is_too_long() {
             return Some(format!("member {m} rests with a store of {:?}", applier.store().sizes()));
         }

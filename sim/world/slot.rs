@@ -1,4 +1,4 @@
-//! One member as the world keeps it: its disk outlives its processes.
+//! The world's record of each member, which outlives the member's processes.
 
 use super::event::{Event, Process};
 use super::reading::Reading;
@@ -15,29 +15,29 @@ use quorate::types::{GroupId, Incarnation, NodeId};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Members of one seed at most, those that were removed included. The network has links for all.
+/// Maximum number of members in a run, including removed ones. The network has links for this many.
 pub const SLOTS_MAX: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Up,
     Down,
-    /// It never comes back.
+    /// The member is permanently down.
     Gone(Gone),
 }
 
 /// Why a member is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
-    /// It has found its files damaged and waits for its operator.
+    /// The member found its files damaged and waits for an operator.
     Damaged,
-    /// Its disk was wiped and it has been refused.
+    /// The member's disk was wiped, and its peers refused it.
     Wiped,
-    /// The cluster has removed it, and it knows.
+    /// The member has learned that the cluster removed it.
     Removed,
 }
 
-/// A call that goes on when everything before it is applied here.
+/// A call that waits for a read barrier.
 #[derive(Clone, Debug)]
 pub struct Held {
     pub group: GroupId,
@@ -45,15 +45,17 @@ pub struct Held {
     pub step: Step,
 }
 
+/// What a call does once it has passed its read barrier.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// It comes with a token of an entry that is not applied here yet.
+    /// Authenticate and authorize again, for example because the token's entry had not been
+    /// applied.
     Told(Credential),
-    /// It is read for somebody.
+    /// Serve the read on behalf of this caller.
     Read(Option<Caller>),
 }
 
-/// One member: its disk outlives its processes.
+/// One member: its disk, its current process, and the faults that affect it.
 pub struct Slot {
     pub birth: Birth,
     pub node: NodeId,
@@ -63,68 +65,68 @@ pub struct Slot {
     pub process: Process,
     pub live: Option<Live>,
     pub born_us: u64,
-    /// Its own clock: of this process, and not the world's.
+    /// The member's own clock, which differs from the world's.
     pub clock: Clock,
     pub paused_until_us: u64,
-    /// Since when, if its clock stands still with it.
+    /// When the clock stopped, if it is stopped during the current pause.
     pub clock_stopped_at_us: Option<u64>,
-    /// How long its clock has stood still in this process.
+    /// Total time for which the clock has been stopped in this process.
     pub clock_stood_us: u64,
     pub paused_by: Fault,
-    /// Its log is being synced, and the core waits for it.
+    /// End of a stalled WAL sync that blocks the core.
     pub stalled_until_us: u64,
-    /// Its log is being synced, and the core goes on without.
+    /// End of a stalled WAL sync during which the core keeps running.
     pub log_stalled_until_us: u64,
-    /// It applies nothing until then, and everything else goes on.
+    /// The member applies nothing until this time, while everything else continues.
     pub apply_stalled_until_us: u64,
-    /// The next sync of its log takes this long.
+    /// Duration of a stall to inject into the next WAL sync.
     pub stall_us: Option<u64>,
-    /// No tick reaches the core until then; everything else does.
+    /// The core gets no ticks until this time, but still gets all other actions.
     pub starved_until_us: u64,
-    /// What happened to it while it stood still.
+    /// Events that were deferred while the member was paused or stalled.
     pub parked: Vec<Event>,
     pub slow_until_us: u64,
-    /// Its disk is full until then.
+    /// The disk is full until this time.
     pub full_until_us: u64,
-    /// What was done to its files at rest.
+    /// The fault that damaged the member's files at rest.
     pub damaged: Option<Fault>,
-    /// What they held a while ago.
+    /// An earlier copy of the disk, for injecting damage.
     pub earlier: Option<MemDisk>,
-    /// Its disk was wiped: whatever it says must fall on deaf ears.
+    /// Whether the disk was wiped. No peer may then accept the member's messages.
     pub wiped: bool,
-    /// It has the state of every group: a member that joins has to be filled first.
+    /// Whether the member has the state of all its groups. A joining member must fetch them first.
     pub settled: bool,
-    /// It was asked to stop in order, and comes back.
+    /// Whether the member was asked to stop gracefully, as part of a rolling restart.
     pub rolling: bool,
-    /// An error was put on its disk on purpose, or the power is set to fail.
+    /// The disk error or power failure that is armed on the member's disk.
     pub sabotaged: Option<Fault>,
-    /// It crashes before the effect of that number from now; 0 for no such plan.
+    /// The member crashes just before the n-th effect from now. 0 means no such crash.
     pub crash_in_effects: u64,
-    /// It crashes between these two effects, when they come for the time of that number.
+    /// The member crashes between this pair of effects, at its n-th occurrence from now.
     pub crash_at_pair: Option<(Pair, u64)>,
-    /// And when it has started again, between two others that are drawn from this.
+    /// The random number that picks the pair for another `crash-rare` after the next restart.
     pub rare_again: Option<u64>,
     pub restart_at_us: u64,
-    /// A restart is on the calendar.
+    /// Whether a restart is scheduled.
     pub restart_due: bool,
-    /// Calls that wait for a barrier.
+    /// Calls that wait for a read barrier.
     pub reads: BTreeMap<CallId, Held>,
-    /// Reads under way.
+    /// Reads in progress.
     pub readings: BTreeMap<CallId, Reading>,
 }
 
-/// The id of a first member.
+/// Returns the ID of initial member `m`.
 pub fn founder(m: usize) -> NodeId {
     NodeId(0x100 + m as u64 * 0x11)
 }
 
-/// The address at which slot `m` is found at first.
+/// Returns the initial peer URL of slot `m`.
 pub fn first_url(m: usize) -> String {
     format!("http://sim-{m}:2380")
 }
 
 impl Slot {
-    /// A first member of the seed's cluster.
+    /// Creates the slot of an initial member of the cluster.
     pub fn founding(plan: &Plan, m: usize) -> Slot {
         let members = (0..plan.members).map(|o| (founder(o), vec![first_url(o)])).collect();
         let birth = Birth {

@@ -1,5 +1,6 @@
-//! What the world tells of itself to whoever looks: faults that stand, what replicas say, what a
-//! lane is about to do, and the cluster at the end. Read only, and only while somebody looks.
+//! Reports the world's state to the trace: active faults, replica status, each worker's next step,
+//! and the final state of the cluster. This code only reads the world, and most of it runs only
+//! when tracing is on.
 
 use super::World;
 use super::clock;
@@ -14,12 +15,12 @@ use quorate::node::lanes::state::{StateJob, StateStep};
 use quorate::node::lanes::store::{StoreJob, StoreStep};
 use quorate::types::GroupId;
 
-/// Stands for the whole cluster where a member is named.
+/// The member index that stands for the whole cluster.
 const EVERYBODY: usize = 255;
 
 impl World {
-    /// Every fault that stands at this moment and can be seen from outside. Whatever lasts and is
-    /// listed here gets its bar in the picture, whichever act began it.
+    /// Returns every fault that is currently active and observable. Each gets a bar in the
+    /// timeline, whichever act started it.
     fn standing(&self) -> Vec<Standing> {
         let mut out = Vec::new();
         let one = |name, m| Standing { name, from: m, to: m };
@@ -103,7 +104,7 @@ impl World {
         }
     }
 
-    /// What the next piece of work of a lane is about.
+    /// Describes a worker's next step.
     pub fn describe_work(&self, m: usize, work: Work) -> String {
         let Some(live) = &self.slots[m].live else { return String::new() };
         let Engine { log, state, store, .. } = &live.member;
@@ -147,7 +148,7 @@ impl World {
         }
     }
 
-    /// The cluster as it stands when the run ends.
+    /// Returns the state of the cluster at the end of the run.
     pub(super) fn last(&self) -> Last {
         let mut last = Last {
             nodes: self.slots.iter().map(|s| s.node).collect(),

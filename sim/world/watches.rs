@@ -1,10 +1,11 @@
-//! Watch streams between clients and members: what production leaves to HTTP/2 and two tasks.
+//! Simulates watch streams between clients and members, in place of production's HTTP/2 and two
+//! tasks.
 //!
-//! Requests and messages of a stream arrive in order, each after a while. A member puts at most a
-//! window of messages on the way and waits to be woken by its hub when there is nothing to send,
-//! exactly as `WatchStream::next` does: a wake-up that is lost leaves the stream silent, and the
-//! finale finds it. A stream breaks with its member's process or by its client; the client goes on
-//! at another member, and the member may learn of it late.
+//! A stream delivers requests and responses in order, each after a delay. A member keeps at most a
+//! window of messages in flight. When it has nothing to send, it waits for its hub to wake it,
+//! exactly as `WatchStream::next` does, so a lost wake-up silences the stream and fails the final
+//! checks. A stream breaks when its member's process ends or its client leaves. The client then
+//! resumes on another member, and the old member may notice late.
 
 use super::World;
 use super::event::{Event, Process};
@@ -28,12 +29,13 @@ use tokio::sync::Notify;
 
 /// How long a client waits before it dials the next member.
 const REDIAL_US: u64 = 50 * MS;
-/// Passes of catching up in one go, as in production.
+/// Maximum number of catch-up passes at a time, as in production.
 const PASSES_MAX: usize = 64;
-/// What a stream may hold beyond its buffer: one revision of any size, and answers to requests.
+/// Bytes that a stream may hold beyond its buffer, for one revision of any size and for responses
+/// to requests.
 const BUFFER_SLACK_BYTES: usize = 256 << 10;
 
-/// What happens between a watcher and its member.
+/// Events between a watcher and its member.
 #[derive(Debug)]
 pub enum Watching {
     Think {
@@ -50,12 +52,12 @@ pub enum Watching {
         stream: u64,
         outs: Vec<WatchOut>,
     },
-    /// The client hears that it may not watch what it has asked for.
+    /// The client learns that it lacks permission for a watch.
     Denied {
         stream: u64,
         asked: Asked,
     },
-    /// The client has read a message: the window opens.
+    /// The client has read a message, which frees space in the window.
     Taken {
         stream: u64,
     },
@@ -69,7 +71,7 @@ pub enum Watching {
     },
 }
 
-/// Who watches, and by which streams.
+/// All watchers and their streams.
 pub struct Watchers {
     pub watchers: Vec<Watcher>,
     streams: BTreeMap<u64, Stream>,
@@ -98,19 +100,20 @@ pub struct Stream {
     p: Process,
     group: GroupId,
     waker: Arc<Notify>,
-    /// Waits to be woken.
+    /// Whether the sender is waiting for the hub to wake it.
     asleep: bool,
     in_flight: usize,
-    /// When the newest request and the newest message arrive: nothing overtakes them.
+    /// Arrival times of the latest request and the latest response, which later ones must not
+    /// overtake.
     asks_us: u64,
     tells_us: u64,
-    /// Its client is gone.
+    /// Whether the client has left the stream.
     left: bool,
-    /// Requests that its owner has not taken up, because too much waits to be sent.
+    /// Requests that the member has deferred because the stream's send buffer is full.
     held: VecDeque<Ask>,
 }
 
-/// Whether a waiting task would have been woken.
+/// Returns whether a task waiting on `waker` would have been woken.
 fn woken(waker: &Notify) -> bool {
     let mut notified = pin!(waker.notified());
     notified.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
@@ -156,13 +159,13 @@ impl World {
         }
     }
 
-    /// A mark in the watcher's lane, which comes after those of the clients.
+    /// Adds a line to the watcher's row in the timeline. Watchers' rows follow the clients'.
     fn tell_watcher(&mut self, w: usize, line: impl FnOnce() -> String) {
         let lane = self.clients.len() + w;
         self.report.trace.client(self.now_us, lane, || format!("watcher {w} {}", line()));
     }
 
-    /// The client's end of a stream is gone; the member's may live on for a while.
+    /// Closes the client's end of a stream. The member's end may stay open for a while.
     fn leave(&mut self, w: usize, stream: u64) {
         let known = self.members_known();
         self.watching.watchers[w].stream = None;
@@ -220,7 +223,8 @@ impl World {
         self.at(at, Event::Watching(Watching::Asked { stream, ask }));
     }
 
-    /// The stream's member, if the process it was opened to still lives.
+    /// Returns the stream's member and group, if the process that opened the stream is still
+    /// running.
     fn stream_member(&self, stream: u64) -> Option<(usize, GroupId)> {
         let open = self.watching.streams.get(&stream)?;
         let slot = &self.slots[open.m];
@@ -239,7 +243,7 @@ impl World {
         self.take_up_asks(stream)
     }
 
-    /// Takes up what the client has asked for as long as the hub says that there is room.
+    /// Handles the stream's deferred requests until the hub reports that its buffer is full.
     fn take_up_asks(&mut self, stream: u64) -> Checked {
         while let Some((m, group)) = self.stream_member(stream) {
             let Some(room) = self.live(m).room(group) else { return Ok(()) };
@@ -274,7 +278,8 @@ impl World {
         self.pump_group(m, group)
     }
 
-    /// Whether a watcher may watch what it asks for: as users are here and now, and never again.
+    /// Returns whether the watcher may create this watch. Permissions are checked only once,
+    /// against the member's current users.
     fn may_watch(
         &mut self,
         m: usize,
@@ -282,7 +287,7 @@ impl World {
         stream: u64,
         request: &CreateRequest,
     ) -> Result<bool, Violation> {
-        // A start that nobody can have is the hub's to refuse.
+        // Let the hub refuse an invalid start revision.
         if !self.plan.auth.on || request.start_revision < 0 {
             return Ok(true);
         }
@@ -335,7 +340,7 @@ impl World {
         Ok(())
     }
 
-    /// What production's upkeep task does, for all groups of a member.
+    /// Runs watch maintenance for all groups of a member, as production's maintenance task does.
     pub fn watch_upkeep(&mut self, m: usize) -> Checked {
         for group in self.live(m).rooms() {
             self.catch_up(m, group)?;
@@ -357,7 +362,7 @@ impl World {
         Ok(())
     }
 
-    /// Sends what the group's streams at this member have to send.
+    /// Sends the pending messages of the group's streams on this member.
     pub fn pump_group(&mut self, m: usize, group: GroupId) -> Checked {
         let p = self.slots[m].process;
         let here: Vec<u64> = self
@@ -440,7 +445,8 @@ impl World {
         self.take_up_asks(id)
     }
 
-    /// A member's process has ended, or its replica of one group: the streams' clients notice, some of them late.
+    /// Breaks the streams of a member whose process has ended, or only those of the group `of`.
+    /// Some clients notice late.
     pub(super) fn break_streams(&mut self, m: usize, of: Option<GroupId>) {
         let gone: Vec<(u64, usize)> = self
             .watching
@@ -476,13 +482,13 @@ impl World {
         self.watching.streams.remove(&stream);
     }
 
-    /// Every watch is told everything that is committed. With the smallest buffers that takes a
-    /// while: what must not happen is that nobody is told anything more for `patience_us`.
+    /// Waits until every watch has received all committed events. This is slow with the smallest
+    /// buffers, so it fails only if no watcher makes progress for `patience_us`.
     pub fn watchers_catch_up(&mut self, patience_us: u64) -> Checked {
         let (mut end_us, mut told) = (self.now_us + patience_us, self.watching.heard);
         let all = |world: &mut World| {
             let (groups, history) = (world.groups(), &world.judges.history);
-            // Of a group that was destroyed nobody is told anything.
+            // Watchers of a destroyed group receive nothing more.
             let mut living =
                 world.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
             living.all(|w| w.is_current(history.model(w.group))) && !is_spoilt("watch-stalled")
