@@ -15,20 +15,20 @@ use std::collections::BTreeMap;
 /// short enough for a run to have several compactions.
 pub fn retention_ms(plan: &Plan) -> Option<u64> {
     let mut draw = plan.stream("auto-compaction");
-    (draw.below(3) == 0).then(|| some_ms(plan, &mut draw))
+    (draw.below(3) == 0).then(|| draw_retention_ms(plan, &mut draw))
 }
 
-fn some_ms(plan: &Plan, draw: &mut Prng) -> u64 {
+fn draw_retention_ms(plan: &Plan, draw: &mut Prng) -> u64 {
     draw.between(10, 60) * plan.tick_us / MS
 }
 
 /// Draws the history limits of one keyspace: its own retention, unlimited history, or the members'
 /// default.
-pub fn some_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
+pub fn draw_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
     let (ms, revisions) = match draw.below(4) {
         0 => (0, u64::MAX),
         1 => (0, 0),
-        _ => (some_ms(plan, draw), 0),
+        _ => (draw_retention_ms(plan, draw), 0),
     };
     vec![(Limit::HistoryMs, ms), (Limit::HistoryRevisions, revisions)]
 }
@@ -80,7 +80,7 @@ impl Ages {
 
     /// Checks that the group is compacted up to the revision that was current at `then_us`. The
     /// cluster must have been healthy since then, for longer than the retention.
-    pub fn is_short(&self, then_us: u64, group: GroupId, compacted: i64) -> Checked {
+    pub fn check_compacted(&self, then_us: u64, group: GroupId, compacted: i64) -> Checked {
         let then = self.at(group, then_us);
         ensure!(
             compacted >= then || then <= 1,
@@ -100,5 +100,5 @@ pub fn self_check() {
     }
     control("history-kept", |spoilt| ages.compacts(40, 20, group, if spoilt { 4 } else { 3 }));
     control("history-kept", |spoilt| ages.compacts(if spoilt { 19 } else { 20 }, 20, group, 1));
-    control("history-shortened", |spoilt| ages.is_short(25, group, if spoilt { 2 } else { 3 }));
+    control("history-shortened", |spoilt| ages.check_compacted(25, group, if spoilt { 2 } else { 3 }));
 }

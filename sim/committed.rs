@@ -45,7 +45,7 @@ impl CommittedLog {
 
     /// Checks that a member may append `entries`. A committed entry may be overwritten only by an
     /// entry from a term before the one that committed it.
-    pub fn bears(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
+    pub fn check_append(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
         for entry in entries {
             let Some(there) = self.entries.get(entry.index.0 as usize - 1) else { continue };
             ensure!(
@@ -116,9 +116,9 @@ pub fn self_check() {
     }
     assert_eq!(log.last_before(Term(5)), BOOT_INDEX, "nothing was committed before term 5");
     assert_eq!(log.last_before(Term(6)), LogIndex(first + 1), "a leader of term 6 has both");
-    log.bears(node, group, &[entry(first, 4)]).expect("the leader of term 4 knows of neither");
+    log.check_append(node, group, &[entry(first, 4)]).expect("the leader of term 4 knows of neither");
     for term in [5, 6] {
-        let over = log.bears(node, group, &[entry(first, term)]);
+        let over = log.check_append(node, group, &[entry(first, term)]);
         assert_eq!(over.expect_err("over a committed one").rule, "committed-immutable");
     }
     let other = log.on_apply(node, group, &entry(first, 3), Term(7));

@@ -91,7 +91,7 @@ impl Confs {
 
     /// Returns the configuration after the latest applied entry.
     pub fn newest(&self, group: GroupId) -> &ConfState {
-        &self.groups[&group].made.last().expect("a group is born with one").1
+        &self.groups[&group].made.last().expect("every group has an initial configuration").1
     }
 
     /// The configuration after the entry at `index`.

@@ -33,7 +33,7 @@ pub const PROBES: &[&str] = &[
 ];
 
 /// Names of the Raft events that count as probes.
-const NOTES: &[&str] = &[
+const RAFT_EVENTS: &[&str] = &[
     "AppendRefused",
     "AutoLeave",
     "Campaign",
@@ -64,7 +64,7 @@ const NOTES: &[&str] = &[
 ];
 
 /// Names of the members' log events that count as probes.
-const NEWS: &[&str] = &[
+const MEMBER_EVENTS: &[&str] = &[
     "AlarmDisarmed",
     "AlarmRaised",
     "ClusterVersion",
@@ -82,12 +82,12 @@ const NEWS: &[&str] = &[
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {
-    PROBES.iter().chain(NOTES).chain(NEWS).copied()
+    PROBES.iter().chain(RAFT_EVENTS).chain(MEMBER_EVENTS).copied()
 }
 
 /// One member's state in one group, before it is abstracted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facet {
+pub struct CoverageSample {
     pub up: bool,
     pub role: u8,
     pub term: Term,
@@ -121,7 +121,7 @@ pub fn conf_kind(conf: &ConfState) -> u8 {
 
 #[derive(Default)]
 pub struct Coverage {
-    facets: BTreeMap<GroupId, Vec<Facet>>,
+    samples: BTreeMap<GroupId, Vec<CoverageSample>>,
     pub states: Set<u64>,
     pub probes: BTreeMap<&'static str, u64>,
 }
@@ -132,22 +132,22 @@ impl Coverage {
         *self.probes.entry(name).or_default() += 1;
     }
 
-    pub fn is_news(&self, group: GroupId, m: usize, facet: Facet) -> bool {
-        self.facets.get(&group).and_then(|facets| facets.get(m)) != Some(&facet)
+    pub fn has_changed(&self, group: GroupId, m: usize, sample: CoverageSample) -> bool {
+        self.samples.get(&group).and_then(|samples| samples.get(m)) != Some(&sample)
     }
 
     /// Records the state of member `m` after a step. `faults` encodes the faults that are active.
-    pub fn step(&mut self, group: GroupId, m: usize, members: usize, facet: Facet, faults: u64) {
-        let facets = self.facets.entry(group).or_default();
-        facets.resize(members.max(facets.len()), Facet::default());
-        if facets[m] == facet {
+    pub fn step(&mut self, group: GroupId, m: usize, members: usize, sample: CoverageSample, faults: u64) {
+        let samples = self.samples.entry(group).or_default();
+        samples.resize(members.max(samples.len()), CoverageSample::default());
+        if samples[m] == sample {
             return;
         }
-        facets[m] = facet;
-        let rank = |of: &dyn Fn(&Facet) -> (u64, u64), mine: &Facet| {
-            facets.iter().filter(|f| f.up && of(f) > of(mine)).count().min(2) as u64
+        samples[m] = sample;
+        let rank = |of: &dyn Fn(&CoverageSample) -> (u64, u64), mine: &CoverageSample| {
+            samples.iter().filter(|f| f.up && of(f) > of(mine)).count().min(2) as u64
         };
-        let mut words: Vec<u64> = facets
+        let mut words: Vec<u64> = samples
             .iter()
             .map(|f| {
                 if !f.up {

@@ -36,9 +36,9 @@ impl World {
         let at_once = 1.max(self.plan.append_bytes / entry_bytes) * self.plan.inflight_appends;
         let behind = |group: GroupId| {
             let lives = self.slots.iter().filter_map(|slot| slot.live.as_ref());
-            let last = lives.filter_map(|live| live.said(group)).map(|said| said.last).max();
+            let last = lives.filter_map(|live| live.raft_state(group)).map(|raft_state| raft_state.last).max();
             last.map_or(0, |last| {
-                last.0.saturating_sub(self.judges.safety.committed_index(group).0)
+                last.0.saturating_sub(self.checkers.safety.committed_index(group).0)
             })
         };
         let backlog = self.groups().into_iter().map(behind).max().unwrap_or(0);
@@ -56,20 +56,20 @@ impl World {
 
     pub fn finale(&mut self) -> Checked {
         self.core_mode()?;
-        self.look_before_the_end();
+        self.copy_disks_for_damage();
         self.heal_all()?;
         self.serve_again()?;
-        self.calls.are_over = true;
-        self.moves_end()?;
-        self.holder_dies()?;
+        self.calls.are_stopped = true;
+        self.wait_for_placement()?;
+        self.crash_replica_holder()?;
         self.settle()?;
-        self.make_room()?;
+        self.free_space()?;
         // Compare immediately, because leases keep expiring as time passes.
         self.compare_with_model()?;
         self.verify_stores()?;
         self.watchers_catch_up(self.bound_us())?;
-        self.rests()?;
-        self.resting_leader_dies()?;
+        self.check_idle_cluster()?;
+        self.crash_quiescent_leader()?;
         // Cut the power of all members.
         self.note(|| "the power fails everywhere".to_owned());
         for m in 0..self.slots.len() {
@@ -77,30 +77,30 @@ impl World {
                 self.report.faults.fired(Fault::Crash);
                 self.report.faults.mattered(Fault::Crash);
                 self.power_off(m);
-                self.plan_restart(m, self.now_us + 1);
+                self.schedule_restart(m, self.now_us + 1);
             }
         }
         self.rot_while_off();
         self.upgrade_all();
         self.read_everything()?;
         self.finalize_upgrade()?;
-        self.moves_end()?;
+        self.wait_for_placement()?;
         self.settle()?;
         self.compare_with_model()?;
         self.watchers_catch_up(self.bound_us())?;
-        self.leases_run_out()?;
-        self.history_is_short()?;
-        self.judge_from_outside()
+        self.check_lease_expiry()?;
+        self.check_history_compacted()?;
+        self.check_black_box()
     }
 
     pub fn heal_all(&mut self) -> Checked {
         self.note(|| "everything heals".to_owned());
         self.chaos.details = self.plan.stream("crashes-finale");
         if self.service.phase.take().is_some() {
-            self.judges.history.quorum_back();
+            self.checkers.history.quorum_back();
         }
         self.net.set_calm(true);
-        self.steady();
+        self.clear_member_faults();
         self.chaos.foreign.clear();
         for m in 0..self.slots.len() {
             if self.slots[m].condition == Condition::Down {
@@ -114,7 +114,7 @@ impl World {
 
     /// Returns whether, within `bound_us`, every group answers at least three calls that begin from
     /// now on.
-    pub fn all_answer(&mut self, bound_us: u64) -> Result<bool, Violation> {
+    pub fn all_groups_answer(&mut self, bound_us: u64) -> Result<bool, Violation> {
         self.service.began_us = self.now_us;
         self.service.acks.clear();
         self.run_to(self.now_us + bound_us, |w| {
@@ -124,8 +124,8 @@ impl World {
 
     /// Checks that every group answers new calls within the bound after the healing.
     fn serve_again(&mut self) -> Checked {
-        self.call_back(self.bound_with_backlog_us())?;
-        if !self.all_answer(self.bound_with_backlog_us())? {
+        self.resume_keyspaces(self.bound_with_backlog_us())?;
+        if !self.all_groups_answer(self.bound_with_backlog_us())? {
             return broken!(
                 "no-service",
                 format!(
@@ -134,7 +134,7 @@ impl World {
                 ),
             );
         }
-        self.takes_writes(self.bound_with_backlog_us())
+        self.check_accepts_writes(self.bound_with_backlog_us())
     }
 
     /// Checks that every group accepts a write from the first client. This catches a leader that
@@ -143,7 +143,7 @@ impl World {
     /// The client tries one member after another and cancels no call until the end. A committed
     /// write counts even if its member reported a timeout: when the backlog outlasts the timeout,
     /// every write commits but none in time.
-    pub fn takes_writes(&mut self, bound_us: u64) -> Checked {
+    pub fn check_accepts_writes(&mut self, bound_us: u64) -> Checked {
         if self.may_refuse_writes() {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl World {
                 };
                 self.service.probes.insert((group, put.value.clone()), (false, false));
                 let put = Call::Write(Command::Put(put));
-                let call = self.start_patient_call(0, group, put, end - self.now_us);
+                let call = self.start_call_with_timeout(0, group, put, end - self.now_us);
                 asked.push(call);
                 let wait = self.now_us + self.plan.timeout_us + SECOND;
                 self.run_to(wait, |w| w.service.wrote.contains(&group))?;
@@ -190,7 +190,7 @@ impl World {
             let (Some(live), Some(&by)) = (&slot.live, members.keys().next()) else { continue };
             let knows_nobody = !live.root().members.keys().any(|node| members.contains_key(node));
             if knows_nobody && self.is_removed(m) {
-                self.tell_after(1, m, Action::ToldRemoved { by, agreed: true });
+                self.deliver_after(1, m, Action::ToldRemoved { by, agreed: true });
             }
         }
     }
@@ -199,14 +199,14 @@ impl World {
     /// stopped.
     pub fn settle(&mut self) -> Checked {
         let end = self.now_us + self.bound_with_backlog_us() + self.fetch_us();
-        let even = |w: &World| {
+        let converged = |w: &World| {
             let groups = w.groups();
             let root = &w.chaos.roster.root;
             w.clients.iter().all(|c| c.open.is_empty())
                 // Every departing member has left, and no other change is in progress.
                 && root.departing.is_none()
                 && w.is_membership_quiet()
-                && groups.iter().all(|group| !w.judges.safety.confs.newest(*group).is_joint())
+                && groups.iter().all(|group| !w.checkers.safety.confs.newest(*group).is_joint())
                 && w.slots.iter().enumerate().all(|(m, slot)| {
                     let Some(live) = &slot.live else {
                         return slot.is_gone();
@@ -220,8 +220,8 @@ impl World {
                     !slot.wiped
                         && live.group_ids() == groups
                         && groups.iter().all(|&group| {
-                            live.applied(group) == w.judges.safety.committed_index(group)
-                                && live.said(group).is_some_and(|s| s.commit == s.last)
+                            live.applied(group) == w.checkers.safety.committed_index(group)
+                                && live.raft_state(group).is_some_and(|s| s.commit == s.last)
                         })
                 })
         };
@@ -230,7 +230,7 @@ impl World {
             self.leave_joint();
             self.stop_orphans();
             let pause = end.min(self.now_us + self.plan.election_us() * 2);
-            done = self.run_to(pause, even)?;
+            done = self.run_to(pause, converged)?;
         }
         if !done {
             let state: Vec<String> = (0..self.slots.len())
@@ -243,7 +243,7 @@ impl World {
                             Some(live) => format!(
                                 "g{group} applied {} said {:?}",
                                 live.applied(group),
-                                live.said(group)
+                                live.raft_state(group)
                             ),
                             None => "down".to_owned(),
                         })
@@ -254,7 +254,7 @@ impl World {
             let committed: Vec<u64> = self
                 .groups()
                 .into_iter()
-                .map(|g| self.judges.safety.committed_index(g).0)
+                .map(|g| self.checkers.safety.committed_index(g).0)
                 .collect();
             let open: Vec<_> = self.clients.iter().map(|c| c.open.clone()).collect();
             return broken!(
@@ -277,7 +277,7 @@ impl World {
         for m in (0..self.slots.len()).filter(|m| !self.is_removed(*m)).collect::<Vec<_>>() {
             for group in self.groups_on(m) {
                 let Some(live) = &self.slots[m].live else { continue };
-                let model = self.judges.history.model(group);
+                let model = self.checkers.history.model(group);
                 let found = match live.contents(group, &everything) {
                     Ok(_) if is_spoilt("replica-content") => Default::default(),
                     Ok(found) => found,

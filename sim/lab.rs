@@ -4,7 +4,7 @@
 //! The cores, WALs and stores are the product's. The network is lossless and the disks are
 //! instantaneous, so these clusters run in rounds instead of events.
 
-use crate::member::{Birth, Live, meet};
+use crate::member::{MemberSetup, Live, shake_hands};
 use crate::plan::{MS, Plan};
 use quorate::io::MemDisk;
 use quorate::multiraft::NodeMessage;
@@ -15,7 +15,7 @@ use quorate::types::command::PutRequest;
 use quorate::types::{ApiError, Command, Entry, GroupId, Incarnation, NodeId, StorageError};
 use std::collections::BTreeMap;
 
-struct Inmate {
+struct LabMember {
     live: Live,
     node: NodeId,
     incarnation: Incarnation,
@@ -24,7 +24,7 @@ struct Inmate {
 /// A cluster that runs apart from the world. No member lags, so none ever needs a Raft snapshot.
 #[derive(Default)]
 pub struct Lab {
-    members: Vec<Inmate>,
+    members: Vec<LabMember>,
     now_ms: u64,
     tick_ms: u64,
     election_ms: u64,
@@ -33,15 +33,15 @@ pub struct Lab {
     wires: Vec<(NodeId, Incarnation, NodeId, NodeMessage)>,
     /// The members that asked to stop, with their reasons.
     pub stopped: BTreeMap<usize, StopReason>,
-    /// The member that applies `BETRAYED` where the others apply `AGREED`.
-    pub traitor: Option<usize>,
+    /// The member that applies `DIVERGED_VALUE` where the others apply `AGREED_VALUE`.
+    pub diverging_member: Option<usize>,
     /// The entries that the first member has applied.
     pub applied: Vec<(GroupId, Entry)>,
 }
 
-/// The value that the diverging member replaces with `BETRAYED`.
-pub const AGREED: &[u8] = b"as it was agreed";
-const BETRAYED: &[u8] = b"something entire";
+/// The value that the diverging member replaces with `DIVERGED_VALUE`.
+pub const AGREED_VALUE: &[u8] = b"as it was agreed";
+const DIVERGED_VALUE: &[u8] = b"something entire";
 
 impl Lab {
     pub fn new(plan: &Plan) -> Lab {
@@ -53,13 +53,13 @@ impl Lab {
     pub fn start(
         &mut self,
         plan: &Plan,
-        birth: &Birth,
+        setup: &MemberSetup,
         incarnation: Incarnation,
         disk: &MemDisk,
         process: u64,
     ) -> Result<(), BootError> {
-        let (live, _) = Live::boot(plan, birth, incarnation, disk, process)?;
-        self.members.push(Inmate { live, node: birth.node, incarnation });
+        let (live, _) = Live::boot(plan, setup, incarnation, disk, process)?;
+        self.members.push(LabMember { live, node: setup.node, incarnation });
         Ok(())
     }
 
@@ -68,12 +68,12 @@ impl Lab {
         &mut self,
         m: usize,
         plan: &Plan,
-        birth: &Birth,
+        setup: &MemberSetup,
         disk: &MemDisk,
         process: u64,
     ) -> Result<(), BootError> {
         let incarnation = self.members[m].incarnation;
-        let (live, _) = Live::boot(plan, birth, incarnation, disk, process)?;
+        let (live, _) = Live::boot(plan, setup, incarnation, disk, process)?;
         self.members[m].live = live;
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Lab {
         for a in 0..self.members.len() {
             for b in a + 1..self.members.len() {
                 let (left, right) = self.members.split_at_mut(b);
-                let verdicts = meet(&mut left[a].live, &mut right[0].live);
+                let verdicts = shake_hands(&mut left[a].live, &mut right[0].live);
                 if verdicts != (None, None) {
                     return Err(format!("members {a} and {b} of a new cluster: {verdicts:?}"));
                 }
@@ -122,7 +122,7 @@ impl Lab {
     }
 
     pub fn leader(&self, group: GroupId) -> Option<usize> {
-        let leads = |m: &usize| self.live(*m).said(group).is_some_and(|said| said.is_leader);
+        let leads = |m: &usize| self.live(*m).raft_state(group).is_some_and(|raft_state| raft_state.is_leader);
         (0..self.members.len()).find(leads)
     }
 
@@ -198,14 +198,14 @@ impl Lab {
     /// there was any.
     fn turn(&mut self, m: usize) -> Result<bool, StorageError> {
         let now_ms = self.now_ms;
-        let Inmate { live, node, incarnation } = &mut self.members[m];
+        let LabMember { live, node, incarnation } = &mut self.members[m];
         let mut effects = live.end_turn();
         let is_busy = !effects.is_empty();
         while !effects.is_empty() {
             for mut effect in std::mem::take(&mut effects) {
                 if let Effect::State(StateJob::Apply(job)) = &mut effect {
-                    if self.traitor == Some(m) {
-                        job.entries.iter_mut().for_each(betray);
+                    if self.diverging_member == Some(m) {
+                        job.entries.iter_mut().for_each(diverge);
                     }
                     if m == 0 {
                         let entries = job.entries.iter().cloned();
@@ -233,10 +233,10 @@ impl Lab {
     }
 }
 
-fn betray(entry: &mut Entry) {
-    if let Some(at) = entry.data.windows(AGREED.len()).position(|bytes| bytes == AGREED) {
+fn diverge(entry: &mut Entry) {
+    if let Some(at) = entry.data.windows(AGREED_VALUE.len()).position(|bytes| bytes == AGREED_VALUE) {
         let mut data = entry.data.to_vec();
-        data[at..at + AGREED.len()].copy_from_slice(BETRAYED);
+        data[at..at + AGREED_VALUE.len()].copy_from_slice(DIVERGED_VALUE);
         entry.data = data.into();
     }
 }

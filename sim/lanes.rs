@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 /// Time for a worker's result to reach another thread.
 const HAND_OVER_US: u64 = 20;
 /// Interval at which a stalled step checks whether the stall has ended.
-const STALL_PIECE_US: u64 = 10 * MS;
+const STALL_SLICE_US: u64 = 10 * MS;
 
 /// Result of a worker step: whether its effects have all been handled already. The outer error is a
 /// violated invariant, and the inner one a storage error.
@@ -39,7 +39,7 @@ impl World {
             let rest = until_us - self.now_us;
             self.report.faults.mattered(fault);
             let p = self.slots[m].process;
-            self.after(rest.min(STALL_PIECE_US), Event::Work { m, p, work });
+            self.after(rest.min(STALL_SLICE_US), Event::Work { m, p, work });
             return Ok(());
         }
         self.report.trace.word(m as u64);
@@ -62,11 +62,11 @@ impl World {
                 let p = self.slots[m].process;
                 self.after(UPKEEP_US, Event::Work { m, p, work });
                 self.watch_upkeep(m)?;
-                self.fold(m)?
+                self.evict(m)?
             }
         };
         match done {
-            Ok(false) if !self.crashes_at_end(m) => self.kick(m),
+            Ok(false) if !self.crashes_at_end(m) => self.schedule_workers(m),
             Ok(_) => {}
             Err(error) => return self.storage_error(m, kind.name(), &error),
         }
@@ -100,8 +100,8 @@ impl World {
     }
 
     /// Sends `action` to the core after a fixed delay, which preserves the order of actions.
-    pub(super) fn tell(&mut self, m: usize, action: Action) {
-        self.tell_after(HAND_OVER_US, m, action);
+    pub(super) fn deliver(&mut self, m: usize, action: Action) {
+        self.deliver_after(HAND_OVER_US, m, action);
     }
 
     fn log_step(&mut self, m: usize) -> Done {
@@ -129,15 +129,15 @@ impl World {
                     }
                 }
                 enters_term = Some(enters);
-                self.check_given_up(m, &records)?;
+                self.check_discarded_log(m, &records)?;
                 if !wiped {
-                    self.judges.safety.on_write(node, &records);
+                    self.checkers.safety.on_write(node, &records);
                 }
             }
             Some(LogJob::Sync(_) | LogJob::Read(_) | LogJob::Measure { .. }) => {}
         }
-        let told = match self.live(m).member.log.step() {
-            Ok(told) => told,
+        let outcome = match self.live(m).member.log.step() {
+            Ok(outcome) => outcome,
             Err(error) => return Ok(Err(error)),
         };
         if let Some(enters_term) = enters_term {
@@ -146,31 +146,31 @@ impl World {
             }
             self.stall_log(m, enters_term);
         }
-        let Some(action) = told else { return Ok(Ok(false)) };
+        let Some(action) = outcome else { return Ok(Ok(false)) };
         if self.crashes_before(m, Moment::Tell) {
             return Ok(Ok(true));
         }
         if !matches!(action, Action::Persisted { .. }) {
-            self.tell(m, action);
+            self.deliver(m, action);
             return Ok(Ok(false));
         }
         if !wiped {
-            self.judges.safety.on_synced(node);
+            self.checkers.safety.on_synced(node);
         }
         // The core runs on the WAL worker's thread, so it learns of the sync without delay.
         self.act(m, action)?;
-        self.kick(m);
+        self.schedule_workers(m);
         Ok(Ok(true))
     }
 
     /// Evicts unused keyspaces, and checks that the store holds the state that was evicted.
-    fn fold(&mut self, m: usize) -> Done {
+    fn evict(&mut self, m: usize) -> Done {
         let now_ms = self.slots[m].now_ms(self.now_us);
-        let folded = match self.slots[m].live.as_mut().map(|live| live.fold(now_ms)).transpose() {
-            Ok(folded) => folded.unwrap_or_default(),
+        let evicted = match self.slots[m].live.as_mut().map(|live| live.evict(now_ms)).transpose() {
+            Ok(evicted) => evicted.unwrap_or_default(),
             Err(error) => return Ok(Err(error)),
         };
-        for (group, before) in folded {
+        for (group, before) in evicted {
             self.report.coverage.reached("keyspace-folded");
             self.note(|| format!("{m} folds group {group}"));
             let stored = self.live(m).state_hash(group);
@@ -184,7 +184,7 @@ impl World {
     }
 
     fn state_step(&mut self, m: usize) -> Done {
-        if let Err(error) = self.fold(m)? {
+        if let Err(error) = self.evict(m)? {
             return Ok(Err(error));
         }
         let now_ms = self.slots[m].now_ms(self.now_us);
@@ -193,7 +193,7 @@ impl World {
         if let Some(StateStep::Job(StateJob::Apply(job))) = live.member.state.next(now_ms) {
             let group = job.group;
             before = live.applied(group);
-            let wanted = live.room(group).is_some_and(|room| room.wants_prev_kv());
+            let wanted = live.watch_hub(group).is_some_and(|watch_hub| watch_hub.wants_prev_kv());
             live.member.state.applier.want_prev_kv(group, wanted);
         }
         let effects = match live.member.state.step(now_ms) {
@@ -231,10 +231,10 @@ impl World {
         let group = batch.group;
         // Changes that were applied earlier are skipped, and get no new verdict.
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
-            let leaving = self.judges.safety.confs.newest(group).learners_next.len();
-            self.judges.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
+            let leaving = self.checkers.safety.confs.newest(group).learners_next.len();
+            self.checkers.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
             change.iter().try_for_each(|change| self.on_conf_change(group, *index, change))?;
-            match self.judges.safety.confs.newest(group).learners_next.len().cmp(&leaving) {
+            match self.checkers.safety.confs.newest(group).learners_next.len().cmp(&leaving) {
                 Ordering::Greater => self.report.coverage.reached("demotion-begun"),
                 Ordering::Less => self.report.coverage.reached("demotion-ended"),
                 Ordering::Equal => {}
@@ -244,7 +244,7 @@ impl World {
             return broken!("state-equality", format!("{node} has no state of group {group}"));
         };
         self.report.trace.word(hash);
-        self.judges.safety.on_state(node, group, index, hash)?;
+        self.checkers.safety.on_state(node, group, index, hash)?;
         if let Some(root) = &batch.root {
             self.on_root(m, batch.index, root)?;
         }
@@ -252,7 +252,7 @@ impl World {
             self.check_holders()?;
         }
         self.compare_replica(m, group, index)?;
-        self.keeps_to_quota(m)
+        self.check_quota(m)
     }
 
     fn store_step(&mut self, m: usize) -> Done {
@@ -270,8 +270,8 @@ impl World {
     }
 
     /// Checks an event that a member logs for violations, and records it for coverage.
-    pub(super) fn told(&mut self, m: usize, told: &Told) -> Checked {
-        match told {
+    pub(super) fn on_log_event(&mut self, m: usize, event: &Told) -> Checked {
+        match event {
             Told::Offered { group, meta, .. } => {
                 let pinned = &mut self.live(m).pinned;
                 pinned.insert(*group, meta.index);
@@ -304,7 +304,7 @@ impl World {
             Told::SnapshotTooLarge(group) => {
                 self.note(|| format!("{m} has no room for group {group}"))
             }
-            Told::Note(group, note) => self.noted(m, *group, note)?,
+            Told::Note(group, note) => self.on_raft_event(m, *group, note)?,
             Told::Compacts(group, progress) => self.compacts(m, *group, progress)?,
             Told::Difference(..) | Told::Compacted(_) | Told::Defragments { .. } => {}
         }

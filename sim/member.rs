@@ -1,13 +1,13 @@
 //! One running member: its core, its workers, and stand-ins for the state that the transport and
 //! API keep in production.
 
-use crate::coverage::{Facet, conf_kind, peer_phase, role};
+use crate::coverage::{CoverageSample, conf_kind, peer_phase, role};
 use crate::history::{Answer, LeaseRow};
 use crate::model::UserRows;
 use crate::plan::Plan;
 use crate::safety::{LogShape, Said};
 use crate::stores;
-use crate::strangers::carried;
+use crate::strangers::round_trip_hello;
 use crate::trace::hash_bytes;
 use crate::watch::WatchPlan;
 use quorate::auth::AuthState;
@@ -49,7 +49,7 @@ pub const STORE: &str = "/data/member/snap/db";
 
 /// The identity of a member, and the settings with which its data directory is created and opened.
 #[derive(Clone, Debug)]
-pub struct Birth {
+pub struct MemberSetup {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The URLs on which the member listens for peers.
@@ -123,15 +123,15 @@ pub struct Live {
     pub pinned: BTreeMap<GroupId, LogIndex>,
     /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
     pub busy: [bool; 3],
-    pub turn_due: bool,
+    pub is_iteration_end_due: bool,
     /// The root state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<RootState>; 2],
     /// Effects of the apply worker's last step that are waiting to be published.
     pub publishing: Vec<Effect>,
-    rooms: BTreeMap<GroupId, WatchRoom>,
+    watch_hubs: BTreeMap<GroupId, WatchRoom>,
     /// Each keyspace's stored state as of its last eviction. Readers and checkers use this copy, so
     /// that they do not load the keyspace.
-    folded: BTreeMap<GroupId, (LogIndex, Keyspace)>,
+    evicted: BTreeMap<GroupId, (LogIndex, Keyspace)>,
     watch: WatchPlan,
     /// Each group's simple auth tokens, as of the last published index.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
@@ -153,19 +153,19 @@ pub struct Found {
 impl Live {
     pub fn boot(
         plan: &Plan,
-        birth: &Birth,
+        setup: &MemberSetup,
         incarnation: Incarnation,
         disk: &MemDisk,
         process: u64,
     ) -> Result<(Live, Found), BootError> {
         let origin = quorate::types::prng::Prng::stream(plan.seed ^ process, "origin").next_u64();
-        let mut core = CoreConfig::new(birth.cluster, birth.node, incarnation, origin);
+        let mut core = CoreConfig::new(setup.cluster, setup.node, incarnation, origin);
         core.tick_ms = plan.tick_us / 1000;
         core.election_ticks = plan.election_ticks;
         core.healthy_ms = 5 * core.tick_ms;
         core.lost_ms = core.election_ms() * (1 + plan.seed % 4);
         core.learners_max = 2;
-        core.upgrade = birth.binary;
+        core.upgrade = setup.binary;
         // A third of the seeds checkpoint the leases' remaining TTLs frequently.
         let mut draw = quorate::types::prng::Prng::stream(plan.seed, "lease-checkpoints");
         core.lease_checkpoint_ms = draw.next_u64().is_multiple_of(3).then_some(10 * core.tick_ms);
@@ -175,7 +175,7 @@ impl Live {
         // Without a reserve, a member notices a full disk only when a reservation fails.
         core.disk_reserve_bytes = (plan.seed % 2) * 4 * plan.segment_bytes;
         let groups = (1..=plan.groups).map(GroupId).collect();
-        let founding = birth.origin.founding(groups);
+        let founding = setup.origin.founding(groups);
         let config = tuned(plan, BootConfig::new("/data", core, founding));
         let (wal_options, store_options) = (config.wal, config.store);
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -190,11 +190,11 @@ impl Live {
         let logs = logs.iter().map(|(group, log)| (*group, shape(log))).collect();
         let found = Found { logs, checkpoint, older };
         let identity = LocalIdentity {
-            cluster: birth.cluster,
-            node: birth.node,
+            cluster: setup.cluster,
+            node: setup.node,
             incarnation,
             server_version: "sim".to_owned(),
-            peer_urls: birth.peer_urls.clone(),
+            peer_urls: setup.peer_urls.clone(),
         };
         let mut live = Live {
             has_prepared_at_boot: member.state.applier.store().is_raising_format(),
@@ -204,18 +204,18 @@ impl Live {
             terms: BTreeMap::new(),
             pinned: BTreeMap::new(),
             busy: [false; 3],
-            turn_due: false,
+            is_iteration_end_due: false,
             roots: Default::default(),
             publishing: Vec::new(),
-            rooms: BTreeMap::new(),
-            folded: BTreeMap::new(),
+            watch_hubs: BTreeMap::new(),
+            evicted: BTreeMap::new(),
             watch: plan.watch.clone(),
             tokens: BTreeMap::new(),
             token_ttl_ms: plan.auth.token_ttl_ms,
         };
         for group in live.applier().groups().collect::<Vec<_>>() {
             let revision = live.view(group).map_or(1, |view| view.revision());
-            live.open_room(group, revision);
+            live.create_watch_hub(group, revision);
         }
         let root = live.root();
         live.follow_root(&root);
@@ -233,7 +233,7 @@ impl Live {
 
     /// Evicts unused keyspaces. Returns the applied index and state hash that each had before its
     /// eviction.
-    pub fn fold(
+    pub fn evict(
         &mut self,
         now_ms: u64,
     ) -> Result<BTreeMap<GroupId, (LogIndex, u64)>, StorageError> {
@@ -248,30 +248,30 @@ impl Live {
         applier.fold(now_ms, |_| true);
         before.retain(|group, _| applier.is_folded(*group));
         for &group in before.keys() {
-            let meta = applier.store().metas_of(group).0.expect("what is folded is stored");
+            let meta = applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
             let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
-            self.folded.insert(group, (applied, Keyspace::open(group, applier.store())?));
+            self.evicted.insert(group, (applied, Keyspace::open(group, applier.store())?));
         }
         Ok(before)
     }
 
-    fn as_folded(&self, group: GroupId) -> Option<&(LogIndex, Keyspace)> {
-        self.folded.get(&group).filter(|_| self.applier().is_folded(group))
+    fn evicted_state(&self, group: GroupId) -> Option<&(LogIndex, Keyspace)> {
+        self.evicted.get(&group).filter(|_| self.applier().is_folded(group))
     }
     pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
-        self.applier().view(group).or_else(|| Some(self.as_folded(group)?.1.view()))
+        self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()))
     }
     pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
-        let folded = || self.as_folded(group).map(|(applied, it)| (*applied, it.state_hash()));
-        self.applier().state_hash(group).or_else(folded)
+        let evicted = || self.evicted_state(group).map(|(applied, it)| (*applied, it.state_hash()));
+        self.applier().state_hash(group).or_else(evicted)
     }
     /// Returns the number of key versions that each group holds.
     pub fn versions(&self) -> impl Iterator<Item = (GroupId, u64)> {
-        let folded = self
-            .folded
+        let evicted = self
+            .evicted
             .keys()
-            .filter_map(|group| Some((*group, self.as_folded(*group)?.1.versions())));
-        self.applier().groups().map(|group| (group, self.applier().versions(group))).chain(folded)
+            .filter_map(|group| Some((*group, self.evicted_state(*group)?.1.versions())));
+        self.applier().groups().map(|group| (group, self.applier().versions(group))).chain(evicted)
     }
 
     /// Passes the current time and one action to the core.
@@ -284,7 +284,7 @@ impl Live {
     }
 
     pub fn end_turn(&mut self) -> Vec<Effect> {
-        self.turn_due = false;
+        self.is_iteration_end_due = false;
         self.roots = [self.roots[1].clone(), self.root()];
         self.member.core.end_turn()
     }
@@ -338,19 +338,19 @@ impl Live {
     }
 
     /// Returns the group's watch hub, which is the one that production uses.
-    pub fn room(&mut self, group: GroupId) -> Option<&mut WatchRoom> {
-        self.rooms.get_mut(&group)
+    pub fn watch_hub(&mut self, group: GroupId) -> Option<&mut WatchRoom> {
+        self.watch_hubs.get_mut(&group)
     }
     /// Creates the watch hub of a group that is new on this member, at `revision`.
-    fn open_room(&mut self, group: GroupId, revision: i64) {
+    fn create_watch_hub(&mut self, group: GroupId, revision: i64) {
         let plan = &self.watch;
-        let mut room = WatchRoom::new(revision, plan.progress_ms);
-        room.set_bounds(plan.buffer_bytes, plan.records);
-        self.rooms.insert(group, room);
+        let mut watch_hub = WatchRoom::new(revision, plan.progress_ms);
+        watch_hub.set_bounds(plan.buffer_bytes, plan.records);
+        self.watch_hubs.insert(group, watch_hub);
     }
     /// Drops the watch hub and tokens of a group that has moved to other members.
     pub fn forget(&mut self, group: GroupId) {
-        self.rooms.remove(&group);
+        self.watch_hubs.remove(&group);
         self.tokens.remove(&group);
     }
     /// Updates the group's tokens with the changes applied up to `applied`.
@@ -368,10 +368,10 @@ impl Live {
         *at = applied;
     }
     /// Publishes `events` to the group's watchers.
-    pub fn tell_watchers(&mut self, group: GroupId, events: Events) {
-        match self.rooms.get_mut(&group) {
-            Some(room) => room.publish(events),
-            None => self.open_room(group, events.revision),
+    pub fn publish_to_watchers(&mut self, group: GroupId, events: Events) {
+        match self.watch_hubs.get_mut(&group) {
+            Some(watch_hub) => watch_hub.publish(events),
+            None => self.create_watch_hub(group, events.revision),
         }
     }
     /// Returns the index up to which tokens are known, and the user that `token` belongs to.
@@ -386,24 +386,24 @@ impl Live {
             None => (LogIndex::ZERO, None),
         }
     }
-    pub fn rooms(&self) -> Vec<GroupId> {
-        self.rooms.keys().copied().collect()
+    pub fn watch_hubs(&self) -> Vec<GroupId> {
+        self.watch_hubs.keys().copied().collect()
     }
 
-    pub fn said(&self, group: GroupId) -> Option<Said> {
-        self.said_and_facet(group).map(|both| both.0)
+    pub fn raft_state(&self, group: GroupId) -> Option<Said> {
+        self.raft_state_and_sample(group).map(|both| both.0)
     }
 
     /// Returns whether the member is fetching a Raft snapshot of the group, or has a follower that
     /// needs one.
-    pub fn moves_state(&self, group: GroupId) -> bool {
+    pub fn is_transferring_snapshot(&self, group: GroupId) -> bool {
         let behind = |peer: &PeerStatus| peer.state == PeerState::Snapshot;
         self.member.core.is_fetching(group)
             || self.status(group).is_some_and(|status| status.progress.iter().any(behind))
     }
 
     /// Returns the replica's status, for the safety checker and for coverage.
-    pub fn said_and_facet(&self, group: GroupId) -> Option<(Said, Facet)> {
+    pub fn raft_state_and_sample(&self, group: GroupId) -> Option<(Said, CoverageSample)> {
         let status = self.status(group)?;
         let is_fetching = self.member.core.is_fetching(group);
         let mut phases = u16::from(is_fetching || self.member.store.is_installing())
@@ -411,7 +411,7 @@ impl Live {
         for peer in &status.progress {
             phases |= peer_phase(peer.state);
         }
-        let facet = Facet {
+        let sample = CoverageSample {
             up: true,
             role: role(status.role),
             term: status.term,
@@ -420,7 +420,7 @@ impl Live {
             phases,
             conf: conf_kind(&status.conf),
         };
-        let said = Said {
+        let raft_state = Said {
             term: status.term,
             vote: status.vote,
             is_leader: status.role == Role::Leader,
@@ -429,7 +429,7 @@ impl Live {
             last: status.last,
             conf: status.conf,
         };
-        Some((said, facet))
+        Some((raft_state, sample))
     }
 
     pub fn status(&self, group: GroupId) -> Option<quorate::raft::Status> {
@@ -459,7 +459,7 @@ impl Live {
     }
 
     /// Returns whether both checkpoints that a restart could use include the entry at `index`.
-    pub fn holds_for_good(&self, group: GroupId, index: LogIndex) -> bool {
+    pub fn is_checkpointed(&self, group: GroupId, index: LogIndex) -> bool {
         let store = self.applier().store();
         [store.group_metas(), store.older_group_metas()].iter().all(|metas| {
             let meta = metas.get(&group).map(|bytes| GroupMeta::decode(bytes, Path::new(STORE)));
@@ -519,7 +519,7 @@ impl Live {
             (name.clone(), user.password_hash.clone(), user.roles.iter().cloned().collect())
         });
         let roles = auth.roles().map(|name| {
-            let permissions = auth.permissions(name).expect("it has just named the role");
+            let permissions = auth.permissions(name).expect("the role is listed");
             UserRows::role(name, permissions.into_iter())
         });
         UserRows {
@@ -571,7 +571,7 @@ impl Live {
             .core
             .group_ids()
             .map(|group| {
-                let raft = self.member.core.status(group).expect("it named the group");
+                let raft = self.member.core.status(group).expect("the core lists the group");
                 let state = self.state_hash(group);
                 let log = (raft.term, raft.vote, raft.commit, raft.applied, raft.last);
                 (group, raft.role, raft.conf, log, state)
@@ -607,15 +607,15 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
 
 /// Returns the second hello that `from` sends to `to`, with its proof for the nonce `drawn` that
 /// `to` chose.
-fn greets(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
+fn proven_hello(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
     let hello = from.identity.hello(to.identity.node, StreamKind::Messages, nonce);
     let hello = Hello { protocol_version: from.supported().0, ..hello };
     let hello = from.identity.proven(&from.book, Side::Dialer, drawn, hello);
-    carried(&hello).expect("a hello arrives as it was sent")
+    round_trip_hello(&hello).expect("a hello arrives as it was sent")
 }
 
 /// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
-pub fn meet(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
+pub fn shake_hands(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
     // Each member finds the other at the expected address, whether or not it then accepts it.
     a.book.pin(b.identity.node, Mark::of(b.identity.incarnation));
     b.book.pin(a.identity.node, Mark::of(a.identity.incarnation));
@@ -624,8 +624,8 @@ pub fn meet(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
         Verdict::Accept => None,
         Verdict::Refuse(refusal) => Some(refusal),
     };
-    let by_a = refusal(judge(&a.identity, &a.book, &greets(b, a, nonce_b, nonce_a), nonce_a));
-    let by_b = refusal(judge(&b.identity, &b.book, &greets(a, b, nonce_a, nonce_b), nonce_b));
+    let by_a = refusal(judge(&a.identity, &a.book, &proven_hello(b, a, nonce_b, nonce_a), nonce_a));
+    let by_b = refusal(judge(&b.identity, &b.book, &proven_hello(a, b, nonce_a, nonce_b), nonce_b));
     if by_b.is_none() {
         a.book.accepted_by(b.identity.node);
     }

@@ -16,7 +16,7 @@ pub use session::SILENCE_US;
 use crate::faults::{Counters, Fault};
 use crate::plan::{Delay, MS, Plan, SECOND};
 use crate::seed;
-use crate::tape::{Decision, Fate, Fates, Moment, Script};
+use crate::tape::{Decision, Fate, Fates, SendTime, Script};
 use crate::world::SLOTS_MAX;
 use quorate::multiraft::NodeMessage;
 use quorate::types::prng::Prng;
@@ -50,7 +50,7 @@ struct Link {
     busy_until_us: u64,
     /// Send time of the latest message, and its sequence number among the messages sent at that
     /// time.
-    newest: Moment,
+    newest: SendTime,
     /// Number of the current connection. A reset increments it, and messages sent on an earlier
     /// connection are lost.
     stream: u64,
@@ -60,7 +60,7 @@ struct Link {
 
 impl Link {
     /// Returns the fault that currently affects the link, if any.
-    fn trouble(&self) -> Option<Fault> {
+    fn active_fault(&self) -> Option<Fault> {
         self.cut
             .or(self.clogged.map(|clog| clog.why))
             .or((self.groups_cut != 0).then_some(Fault::GroupPartition))
@@ -151,7 +151,7 @@ impl Net {
             faults_key: plan.name.key("net-faults"),
             classes_key: plan.name.key("net-classes"),
             fates: match script {
-                Some(script) => Fates::Told(script.fates.clone()),
+                Some(script) => Fates::Scripted(script.fates.clone()),
                 None => Fates::Drawn(keep.then(Vec::new)),
             },
             drop_class: plan.on(Fault::DropClass).then_some((class, class_one_in)),
@@ -205,7 +205,7 @@ impl Net {
             }
         }
         for member in 0..SLOTS_MAX {
-            self.reborn(member);
+            self.clear_connection_faults(member);
         }
     }
     pub fn is_calm(&self) -> bool {
@@ -223,13 +223,13 @@ impl Net {
         self.links[self.at(from, to)].cut.is_none()
     }
     /// Returns the fault that currently affects the link, if any.
-    pub fn trouble(&self, from: usize, to: usize) -> Option<Fault> {
-        self.links[self.at(from, to)].trouble()
+    pub fn active_fault(&self, from: usize, to: usize) -> Option<Fault> {
+        self.links[self.at(from, to)].active_fault()
     }
-    pub fn troubles(&self) -> impl Iterator<Item = (usize, usize, Fault)> + '_ {
+    pub fn active_faults(&self) -> impl Iterator<Item = (usize, usize, Fault)> + '_ {
         // This runs after every step, so it makes a single pass over the links.
         let troubled = |(at, link): (usize, &Link)| {
-            link.trouble().map(|fault| (at / SLOTS_MAX, at % SLOTS_MAX, fault))
+            link.active_fault().map(|fault| (at / SLOTS_MAX, at % SLOTS_MAX, fault))
         };
         self.links.iter().enumerate().filter_map(troubled)
     }
@@ -253,12 +253,12 @@ impl Net {
 
     /// Returns the faults that affect one message. They come from the tape, or are drawn from the
     /// message's link and send time.
-    fn fates_of(&mut self, from: usize, to: usize, at: Moment) -> Vec<Fate> {
+    fn fates_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<Fate> {
         if self.calm {
             return Vec::new();
         }
-        if let Some(told) = self.fates.told((from, to), at) {
-            return told;
+        if let Some(scripted) = self.fates.scripted((from, to), at) {
+            return scripted;
         }
         let mut rng = Prng::new(place(self.faults_key, from, to, at));
         let mut roll = |one_in: u64| {
@@ -330,9 +330,9 @@ impl Net {
                 }
                 let Some(clog) = &mut link.clogged else { return true };
                 counters.mattered(clog.why);
-                let room = clog.waiting.take(bounds, part.urgent, part.cost);
-                full |= !room;
-                room
+                let fits = clog.waiting.take(bounds, part.urgent, part.cost);
+                full |= !fits;
+                fits
             })
         };
         self.links[at] = link;
@@ -400,7 +400,7 @@ impl Net {
     }
 
     /// Returns bit flags for whether any link among the first `members` members is cut or slow.
-    pub fn disturbed(&self, members: usize) -> u64 {
+    pub fn fault_bits(&self, members: usize) -> u64 {
         let links = self.links.chunks(SLOTS_MAX).take(members).flat_map(|from| &from[..members]);
         links.fold(0, |bits, link| bits | u64::from(link.cut.is_some()) | u64::from(link.slow) << 2)
     }
@@ -447,7 +447,7 @@ fn is_for_leaders(message: &NodeMessage) -> bool {
 }
 
 /// Returns the seed for the random decisions about one message.
-fn place(key: u64, from: usize, to: usize, (at_us, nth): Moment) -> u64 {
+fn place(key: u64, from: usize, to: usize, (at_us, nth): SendTime) -> u64 {
     let link = (from * 64 + to) as u64;
     seed::at(seed::at(key, at_us), link << 32 | u64::from(nth))
 }

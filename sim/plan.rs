@@ -326,7 +326,7 @@ impl Plan {
     /// Returns the apply worker's batch sizes and checkpoint triggers.
     pub fn state_bounds(&self) -> StateBounds {
         let draws = &mut self.stream("state-bounds");
-        // A member that refuses writes sees that its disk has room again only in its idle step.
+        // A member that refuses writes notices free disk space only in its idle step.
         let idle_ms_max = if self.on(Fault::NoSpace) { 1_000 } else { u64::MAX };
         StateBounds {
             save_entries: pick(draws, &[10, 100, u64::MAX, u64::MAX]),

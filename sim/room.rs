@@ -30,7 +30,7 @@ impl World {
             return;
         }
         self.report.faults.fired(Fault::Defragment);
-        self.tell_after(1, m, Action::Defragment { token: Token(0) });
+        self.deliver_after(1, m, Action::Defragment { token: Token(0) });
     }
 
     /// Checks that the member holds no more than the quota plus two allowances. Each member may
@@ -40,7 +40,7 @@ impl World {
     ///
     /// Seeds with `freeze-all` are exempt: requests time out but stay in the logs, and no member
     /// counts them any more.
-    pub fn keeps_to_quota(&mut self, m: usize) -> Checked {
+    pub fn check_quota(&mut self, m: usize) -> Checked {
         let plan = &self.plan;
         if plan.quota_bytes == 0 || plan.on(Fault::FreezeAll) {
             return Ok(());
@@ -65,7 +65,7 @@ impl World {
     /// refused, but must not stop a member (`stop_for_space`). Once space is free again, the alarms
     /// must clear and puts must succeed.
     fn survives_full_disks(&mut self) -> Checked {
-        let is_corrupt = self.judges.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt);
+        let is_corrupt = self.checkers.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt);
         if !self.plan.on(Fault::NoSpace) || self.plan.auth.on || is_corrupt {
             return Ok(());
         }
@@ -75,7 +75,7 @@ impl World {
         self.fill_disk(first, 0, for_us);
         let key = Bytes::from_static(b"room");
         let value = Bytes::from(format!("full-{}", self.now_us));
-        self.ask_patiently(group, Command::Put(PutRequest { key, value, ..Default::default() }))?;
+        self.write_and_wait(group, Command::Put(PutRequest { key, value, ..Default::default() }))?;
         self.run_until(self.now_us + 3 * self.plan.election_us())?;
         for m in 0..self.slots.len() {
             self.fill_disk(m, 0, for_us);
@@ -86,32 +86,32 @@ impl World {
         self.settle()?;
         // With a quota, the store may still be at its limit.
         if self.plan.quota_bytes == 0 {
-            self.alarms_end(group, bound_us)?;
-            self.lets_in(group, bound_us)?;
+            self.check_alarms_clear(group, bound_us)?;
+            self.check_accepts_put(group, bound_us)?;
         }
         self.settle()
     }
 
     fn delete_everything(&mut self, group: GroupId) -> Checked {
         let range = KeyRange::new(vec![0], vec![0]);
-        self.ask_patiently(
+        self.write_and_wait(
             group,
             Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false }),
         )?;
-        let revision = self.judges.history.model(group).revision();
-        self.ask_patiently(group, Command::Compact(CompactRequest { revision, physical: true }))
+        let revision = self.checkers.history.model(group).revision();
+        self.write_and_wait(group, Command::Compact(CompactRequest { revision, physical: true }))
     }
 
     /// Frees space as an operator would after reaching the quota, and checks that the cluster
     /// accepts writes again.
-    pub fn make_room(&mut self) -> Checked {
+    pub fn free_space(&mut self) -> Checked {
         self.survives_full_disks()?;
         // With auth enabled, the client may not be allowed to delete all keys.
         if self.plan.quota_bytes == 0 || self.plan.auth.on {
             return Ok(());
         }
         let corrupt =
-            |w: &World, group| w.judges.history.model(group).has_alarm(AlarmKind::Corrupt);
+            |w: &World, group| w.checkers.history.model(group).has_alarm(AlarmKind::Corrupt);
         let groups: Vec<GroupId> =
             self.groups().into_iter().filter(|group| !corrupt(self, *group)).collect();
         for &group in &groups {
@@ -121,13 +121,13 @@ impl World {
             self.defragment(m);
         }
         let bound_us = self.bound_us();
-        if !self.run_to(self.now_us + bound_us, World::is_roomy)? {
+        if !self.run_to(self.now_us + bound_us, World::has_free_space)? {
             // Even the empty groups use too much of the quota.
             return Ok(());
         }
         for group in groups {
-            self.alarms_end(group, bound_us)?;
-            self.lets_in(group, bound_us)?;
+            self.check_alarms_clear(group, bound_us)?;
+            self.check_accepts_put(group, bound_us)?;
         }
         self.settle()
     }
@@ -139,31 +139,31 @@ impl World {
     }
 
     /// Returns whether every running member has more than a quarter of its quota free.
-    fn is_roomy(&self) -> bool {
+    fn has_free_space(&self) -> bool {
         let quota = self.plan.quota_bytes;
         self.held_bytes().max().is_some_and(|held| quota == 0 || held < quota / 4 * 3)
     }
 
     /// Checks that the members' NOSPACE alarms clear by themselves. An operator must clear the
     /// alarm of a member that is unknown or gone.
-    pub fn alarms_end(&mut self, group: GroupId, bound_us: u64) -> Checked {
+    pub fn check_alarms_clear(&mut self, group: GroupId, bound_us: u64) -> Checked {
         let members = self.chaos.roster.root.members.clone();
         let done = |w: &World| {
             if !w.groups().contains(&group) {
                 return true;
             }
             let lives = |id| w.index_of(CLUSTER, id).is_some_and(|m| !w.slots[m].is_gone());
-            let alarms = w.judges.history.model(group).alarms();
+            let alarms = w.checkers.history.model(group).alarms();
             !alarms.iter().any(|(id, kind)| {
                 *kind == AlarmKind::NoSpace && members.contains_key(id) && lives(*id)
             })
         };
         // Writes to the groups checked earlier may have used up the space again.
         ensure!(
-            self.run_to(self.now_us + bound_us + 10 * SECOND, done)? || !self.is_roomy(),
+            self.run_to(self.now_us + bound_us + 10 * SECOND, done)? || !self.has_free_space(),
             "alarm-stays",
             "group {group}: {:?} although there is room: of {} the members hold {:?}",
-            self.judges.history.model(group).alarms(),
+            self.checkers.history.model(group).alarms(),
             self.plan.quota_bytes,
             self.held_bytes().collect::<Vec<_>>()
         );
@@ -171,8 +171,8 @@ impl World {
     }
 
     /// Checks that the group accepts a put, unless an alarm remains.
-    pub fn lets_in(&mut self, group: GroupId, bound_us: u64) -> Checked {
-        if !self.judges.history.model(group).alarms().is_empty() {
+    pub fn check_accepts_put(&mut self, group: GroupId, bound_us: u64) -> Checked {
+        if !self.checkers.history.model(group).alarms().is_empty() {
             return Ok(());
         }
         let key = Bytes::from_static(b"room");
@@ -181,12 +181,12 @@ impl World {
         let end = self.now_us + bound_us;
         let there = |w: &World| {
             let range = RangeRequest { range: KeyRange::single(key.clone()), ..Default::default() };
-            let model = w.judges.history.model(group);
+            let model = w.checkers.history.model(group);
             model.range_at(&range, model.revision()).kvs.iter().any(|kv| kv.value == value)
         };
         // An earlier request may still destroy the group.
         while !there(self) && self.groups().contains(&group) && self.now_us < end {
-            self.ask_patiently(group, Command::Put(put.clone()))?;
+            self.write_and_wait(group, Command::Put(put.clone()))?;
             self.run_until(self.now_us + self.plan.tick_us)?;
         }
         ensure!(
@@ -198,10 +198,10 @@ impl World {
     }
 
     /// Sends `command` as the first client, and waits for any response or the timeout.
-    fn ask_patiently(&mut self, group: GroupId, command: Command) -> Checked {
-        let patience_us = self.plan.timeout_us;
-        let call = self.start_patient_call(0, group, Call::Write(command), patience_us);
-        self.run_to(self.now_us + patience_us, |w| !w.clients[0].waits_for(call))?;
+    fn write_and_wait(&mut self, group: GroupId, command: Command) -> Checked {
+        let time_limit_us = self.plan.timeout_us;
+        let call = self.start_call_with_timeout(0, group, Call::Write(command), time_limit_us);
+        self.run_to(self.now_us + time_limit_us, |w| !w.clients[0].waits_for(call))?;
         if self.clients[0].waits_for(call) {
             self.give_up(0, call)?;
             self.move_on(0);

@@ -236,7 +236,7 @@ pub(crate) use rule;
 /// disabled.
 macro_rules! ensure {
     ($cond:expr, $rule:literal, $($arg:tt)+) => {
-        if !$cond && !$crate::rules::is_blind($rule) {
+        if !$cond && !$crate::rules::is_rule_disabled($rule) {
             let rule = $crate::rules::rule!($rule);
             return Err($crate::safety::Violation { rule, detail: format!($($arg)+) });
         }
@@ -257,40 +257,40 @@ pub fn report<T: Default>(
     rule: &'static str,
     detail: impl FnOnce() -> String,
 ) -> Result<T, Violation> {
-    if is_blind(rule) { Ok(T::default()) } else { Err(Violation { rule, detail: detail() }) }
+    if is_rule_disabled(rule) { Ok(T::default()) } else { Err(Violation { rule, detail: detail() }) }
 }
 
 thread_local! {
-    static BLIND: Cell<&'static str> = const { Cell::new("") };
-    static SPOILT: Cell<&'static str> = const { Cell::new("") };
+    static DISABLED_RULE: Cell<&'static str> = const { Cell::new("") };
+    static CORRUPTED_RULE: Cell<&'static str> = const { Cell::new("") };
 }
 
 /// Returns whether the invariant is disabled on this thread. It is called only when a violation is
 /// about to be reported.
-pub fn is_blind(rule: &'static str) -> bool {
-    BLIND.get() == rule
+pub fn is_rule_disabled(rule: &'static str) -> bool {
+    DISABLED_RULE.get() == rule
 }
 
 /// Runs a self-test with one invariant disabled. The corrupted observation must then pass that
 /// invariant, which proves that this invariant had detected it.
 pub fn blinded<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
-    let before = BLIND.replace(rule);
+    let before = DISABLED_RULE.replace(rule);
     let result = run();
-    BLIND.set(before);
+    DISABLED_RULE.set(before);
     result
 }
 
 /// Returns whether a self-test on this thread wants this invariant's observation corrupted. It is
 /// called where the observation comes from a whole run and cannot be constructed directly.
 pub fn is_spoilt(rule: &'static str) -> bool {
-    SPOILT.get() == rule
+    CORRUPTED_RULE.get() == rule
 }
 
 /// Calls `run` with `is_spoilt` returning true for this invariant.
 pub fn spoilt<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
-    let before = SPOILT.replace(rule);
+    let before = CORRUPTED_RULE.replace(rule);
     let result = run();
-    SPOILT.set(before);
+    CORRUPTED_RULE.set(before);
     result
 }
 
@@ -302,7 +302,7 @@ pub mod control {
     use std::collections::BTreeSet;
     use std::sync::Mutex;
 
-    static NOTICED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    static VIOLATED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
     /// Tests one checker. `feed(false)` must pass, and `feed(true)`, which corrupts the
     /// observation, must violate `rule` first. With `rule` disabled, `feed(true)` must not report
@@ -325,12 +325,12 @@ pub mod control {
             assert_ne!(found.rule, rule, "switched off, and it speaks: {found:?}");
         }
         assert!(is_listed(rule), "[{rule}] is in no list");
-        lock(&NOTICED).insert(rule);
+        lock(&VIOLATED).insert(rule);
     }
 
     /// Returns the invariants that no self-test has violated.
     pub fn never_noticed() -> Vec<&'static str> {
-        let noticed = lock(&NOTICED);
+        let noticed = lock(&VIOLATED);
         let asleep = |rule: &&Rule| !noticed.contains(rule.id);
         ALL.iter().filter(asleep).map(|rule| rule.id).collect()
     }

@@ -185,76 +185,76 @@ impl Safety {
         process: u64,
         node: NodeId,
         group: GroupId,
-        said: &Said,
+        raft_state: &Said,
     ) -> Checked {
         let committed = self.committed.get(&group);
         let seen = self.seen.entry((node, group)).or_default();
         if seen.process == process {
             ensure!(
-                said.term >= seen.term,
+                raft_state.term >= seen.term,
                 "monotone-term",
                 "{node} group {group}: term {} after {}",
-                said.term,
+                raft_state.term,
                 seen.term
             );
             ensure!(
-                said.commit >= seen.commit && said.applied >= seen.applied,
+                raft_state.commit >= seen.commit && raft_state.applied >= seen.applied,
                 "monotone-commit",
                 "{node} group {group}: commit {} applied {} after {} {}",
-                said.commit,
-                said.applied,
+                raft_state.commit,
+                raft_state.applied,
                 seen.commit,
                 seen.applied
             );
         }
         // A replica that has not received its first snapshot has no configuration.
-        let folded = self.confs.at(group, said.applied).filter(|_| !said.conf.voters.is_empty());
+        let expected = self.confs.at(group, raft_state.applied).filter(|_| !raft_state.conf.voters.is_empty());
         ensure!(
-            folded.is_none_or(|folded| *folded == said.conf),
+            expected.is_none_or(|expected| *expected == raft_state.conf),
             "configuration",
             "{node} group {group}: after {} it acts on {:?}, by the committed changes it is {:?}",
-            said.applied,
-            said.conf,
-            folded
+            raft_state.applied,
+            raft_state.conf,
+            expected
         );
         // A leader commits an entry by counting replicas in its current configuration.
-        let reigned = seen.process == process && seen.leads && seen.term == said.term;
+        let reigned = seen.process == process && seen.leads && seen.term == raft_state.term;
         let lives = !self.destroyed.contains(&group);
-        if said.is_leader && reigned && said.commit > seen.commit && said.conf == seen.conf && lives
+        if raft_state.is_leader && reigned && raft_state.commit > seen.commit && raft_state.conf == seen.conf && lives
         {
             let durable = &self.durable;
             let has = |id: NodeId| {
                 let log = durable.get(&id).and_then(|m| m.get(&group));
-                log.is_some_and(|l| l.holds(said.commit, said.term))
+                log.is_some_and(|l| l.holds(raft_state.commit, raft_state.term))
             };
             ensure!(
-                is_quorum(&said.conf, has),
+                is_quorum(&raft_state.conf, has),
                 "committed-by-quorum",
                 "group {group}: {node} commits {} in term {}, which no quorum of {:?} has synced",
-                said.commit,
-                said.term,
-                said.conf
+                raft_state.commit,
+                raft_state.term,
+                raft_state.conf
             );
         }
         seen.process = process;
-        seen.term = said.term;
-        seen.commit = said.commit;
-        seen.applied = said.applied;
-        seen.leads = said.is_leader;
-        if seen.conf != said.conf {
-            seen.conf.clone_from(&said.conf);
+        seen.term = raft_state.term;
+        seen.commit = raft_state.commit;
+        seen.applied = raft_state.applied;
+        seen.leads = raft_state.is_leader;
+        if seen.conf != raft_state.conf {
+            seen.conf.clone_from(&raft_state.conf);
         }
-        if said.is_leader {
-            let known = self.leaders.get(&(group, said.term)).copied();
+        if raft_state.is_leader {
+            let known = self.leaders.get(&(group, raft_state.term)).copied();
             ensure!(
                 known.is_none_or(|k| k == node),
                 "election-safety",
                 "group {group} term {}: leaders {} and {node}",
-                said.term,
+                raft_state.term,
                 known.unwrap_or_default()
             );
             if known.is_none() {
-                self.leaders.insert((group, said.term), node);
+                self.leaders.insert((group, raft_state.term), node);
                 self.elections += 1;
                 // The leader was elected either in its current configuration, or in the previous
                 // one if it has learned of a change since.
@@ -262,8 +262,8 @@ impl Safety {
                 let voted = |id: NodeId| {
                     let log = durable.get(&id).and_then(|m| m.get(&group));
                     log.is_some_and(|log| {
-                        log.hard.term > said.term
-                            || log.hard.term == said.term && log.hard.vote == node
+                        log.hard.term > raft_state.term
+                            || log.hard.term == raft_state.term && log.hard.vote == node
                     })
                 };
                 let elects = |conf: &ConfState| {
@@ -272,20 +272,20 @@ impl Safety {
                 };
                 ensure!(
                     !lives
-                        || elects(&said.conf)
-                        || self.confs.before(group, &said.conf).is_some_and(elects),
+                        || elects(&raft_state.conf)
+                        || self.confs.before(group, &raft_state.conf).is_some_and(elects),
                     "election-quorum",
                     "group {group}: {node} leads term {} without the votes of a quorum of {:?}",
-                    said.term,
-                    said.conf
+                    raft_state.term,
+                    raft_state.conf
                 );
-                let before = committed.map_or(LogIndex::ZERO, |log| log.last_before(said.term));
+                let before = committed.map_or(LogIndex::ZERO, |log| log.last_before(raft_state.term));
                 ensure!(
-                    said.last >= before,
+                    raft_state.last >= before,
                     "leader-completeness",
                     "group {group}: {node} leads term {} with a log to {}, committed before is {}",
-                    said.term,
-                    said.last,
+                    raft_state.term,
+                    raft_state.last,
                     before
                 );
             }
@@ -319,7 +319,7 @@ impl Safety {
         let leads = |term| leaders.get(&(group, term)) == Some(&node);
         self.changes.on_append(node, group, entries, applied, leads)?;
         if let Some(log) = self.committed.get(&group) {
-            log.bears(node, group, entries)?;
+            log.check_append(node, group, entries)?;
         }
         Ok(())
     }
@@ -476,7 +476,7 @@ impl Safety {
     /// Checks an outgoing message. The vote or entries that it acknowledges must be on the sender's
     /// disk.
     pub fn on_send(&self, node: NodeId, message: &Message) -> Checked {
-        self.votes.on_answer(message)?;
+        self.votes.on_vote_reply(message)?;
         let none = LogShape::default();
         let disk = self.durable.get(&node).and_then(|m| m.get(&message.group)).unwrap_or(&none);
         match &message.body {

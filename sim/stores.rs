@@ -27,7 +27,7 @@ const SLACK: u64 = 3;
 /// released.
 const SPARES_MAX: usize = 2 + 1 + 1;
 /// Maximum number of open handles besides the WAL's, for the store and a snapshot's reader.
-const HANDLES_BESIDES: usize = 4;
+const EXTRA_HANDLES: usize = 4;
 /// Allowance for the nodes that one job adds before the limit is checked, and for those that old
 /// views hold.
 const DIRTY_SLACK_BYTES: usize = 1 << 20;
@@ -58,7 +58,7 @@ impl World {
         );
         let open = slot.disk.open_handles();
         ensure!(
-            open as usize <= files + HANDLES_BESIDES,
+            open as usize <= files + EXTRA_HANDLES,
             "unbounded",
             "member {m} has {open} files open, and {files} in its log"
         );
@@ -82,7 +82,7 @@ impl World {
     /// Checks that the WAL discards only what the store holds durably. A fetched snapshot must be
     /// in the newest checkpoint, and trimmed entries in both. A dropped log must be needed by
     /// neither.
-    pub fn check_given_up(&self, m: usize, records: &[Record]) -> Checked {
+    pub fn check_discarded_log(&self, m: usize, records: &[Record]) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
         let store = live.applier().store();
         for record in records {

@@ -18,9 +18,9 @@ use quorate::types::{ClusterId, NodeId};
 
 const KINDS: [StreamKind; 2] = [StreamKind::Messages, StreamKind::Bulk];
 /// The dialer's nonce.
-const DIALERS: u64 = 0xd1a1;
+const DIALER_NONCE: u64 = 0xd1a1;
 /// The acceptor's nonce.
-const ACCEPTORS: u64 = 0xacce;
+const ACCEPTOR_NONCE: u64 = 0xacce;
 
 /// Lets two members of different clusters dial each other on every kind of stream. Both must
 /// refuse, name both cluster IDs, and remain unchanged.
@@ -40,21 +40,21 @@ pub fn strangers(a: &Live, b: &Live) -> Result<(), String> {
 }
 
 fn dial(dialer: &Live, acceptor: &Live, to: NodeId, kind: StreamKind) -> Result<(), String> {
-    let hello = carried(&dialer.identity().hello(to, kind, DIALERS))?;
-    let there = judge(acceptor.identity(), acceptor.book(), &hello, ACCEPTORS);
+    let hello = round_trip_hello(&dialer.identity().hello(to, kind, DIALER_NONCE))?;
+    let there = judge(acceptor.identity(), acceptor.book(), &hello, ACCEPTOR_NONCE);
     mismatch(&there, acceptor.identity().cluster, dialer.identity().cluster)?;
-    let answer = acceptor.identity().hello(hello.from, kind, ACCEPTORS);
+    let answer = acceptor.identity().hello(hello.from, kind, ACCEPTOR_NONCE);
     let reply = HelloReply { hello: answer, verdict: there };
-    let reply = replied(&reply)?;
+    let reply = round_trip_reply(&reply)?;
     // The reply tells the dialer of the mismatch, but the dialer must also detect it by itself.
     mismatch(&reply.verdict, acceptor.identity().cluster, dialer.identity().cluster)?;
-    let here = judge_reply(dialer.identity(), dialer.book(), to, DIALERS, &reply);
+    let here = judge_reply(dialer.identity(), dialer.book(), to, DIALER_NONCE, &reply);
     mismatch(&here, dialer.identity().cluster, acceptor.identity().cluster)
 }
 
 /// Checks that a member refuses a known peer that presents the cluster ID `other`. This happens
 /// with settings from before a restore, or with different lists of initial members.
-pub fn old_id(live: &Live, other: ClusterId) -> Result<(), String> {
+pub fn check_wrong_cluster_id(live: &Live, other: ClusterId) -> Result<(), String> {
     let before = live.fingerprint();
     let local = live.identity();
     for peer in live.peers() {
@@ -62,13 +62,13 @@ pub fn old_id(live: &Live, other: ClusterId) -> Result<(), String> {
         let Some(incarnation) = live.book().published(peer) else { continue };
         let speaker = LocalIdentity { node: peer, incarnation, ..local.clone() };
         for kind in KINDS {
-            let hello = speaker.hello(local.node, kind, DIALERS);
-            let belongs = speaker.proven(live.book(), Side::Dialer, ACCEPTORS, hello);
-            if let Verdict::Refuse(refusal) = judge(local, live.book(), &belongs, ACCEPTORS) {
+            let hello = speaker.hello(local.node, kind, DIALER_NONCE);
+            let belongs = speaker.proven(live.book(), Side::Dialer, ACCEPTOR_NONCE, hello);
+            if let Verdict::Refuse(refusal) = judge(local, live.book(), &belongs, ACCEPTOR_NONCE) {
                 return Err(format!("peer {peer} itself is refused: {refusal}"));
             }
-            let hello = carried(&Hello { cluster: other, ..belongs })?;
-            mismatch(&judge(local, live.book(), &hello, ACCEPTORS), local.cluster, other)?;
+            let hello = round_trip_hello(&Hello { cluster: other, ..belongs })?;
+            mismatch(&judge(local, live.book(), &hello, ACCEPTOR_NONCE), local.cluster, other)?;
         }
     }
     if before == live.fingerprint() { Ok(()) } else { Err("traces of an old id".to_owned()) }
@@ -76,30 +76,30 @@ pub fn old_id(live: &Live, other: ClusterId) -> Result<(), String> {
 
 /// Checks that a member refuses a caller that knows only public information: the cluster ID, and
 /// the members with their addresses and directory marks.
-pub fn impostors(live: &Live) -> Result<(), String> {
+pub fn check_impostors(live: &Live) -> Result<(), String> {
     let (local, book) = (live.identity(), live.book());
     for peer in live.peers() {
         let Some(secret) = book.published(peer) else { continue };
         let speaker = LocalIdentity { node: peer, incarnation: secret, ..local.clone() };
         let prove = |side, hello: Hello| match is_spoilt("liar-heard") {
-            true => speaker.proven(book, side, ACCEPTORS, hello),
+            true => speaker.proven(book, side, ACCEPTOR_NONCE, hello),
             false => hello,
         };
-        let hello = prove(Side::Dialer, speaker.hello(local.node, KINDS[0], DIALERS));
-        if judge(local, book, &hello, ACCEPTORS) == Verdict::Accept {
+        let hello = prove(Side::Dialer, speaker.hello(local.node, KINDS[0], DIALER_NONCE));
+        if judge(local, book, &hello, ACCEPTOR_NONCE) == Verdict::Accept {
             return Err(format!("who only calls itself {peer} is let in"));
         }
         // The impostor listens at the address of a member that is down.
-        let hello = speaker.hello(local.node, KINDS[0], ACCEPTORS);
+        let hello = speaker.hello(local.node, KINDS[0], ACCEPTOR_NONCE);
         let verdict = Verdict::Refuse(Refusal::RemovedMember { id: local.node });
         let reply = HelloReply { hello, verdict };
-        if judge_reply(local, book, peer, DIALERS, &reply) == Verdict::Accept {
+        if judge_reply(local, book, peer, DIALER_NONCE, &reply) == Verdict::Accept {
             return Err(format!("who only listens at the address of {peer} is believed"));
         }
     }
     let nobody = LocalIdentity { node: NodeId(0x0b0d), ..local.clone() };
-    let hello = Hello { directory: Mark(5), ..nobody.hello(local.node, KINDS[0], DIALERS) };
-    match judge(local, book, &hello, ACCEPTORS) {
+    let hello = Hello { directory: Mark(5), ..nobody.hello(local.node, KINDS[0], DIALER_NONCE) };
+    match judge(local, book, &hello, ACCEPTOR_NONCE) {
         Verdict::Refuse(_) => Ok(()),
         Verdict::Accept => Err("a stranger is let in".to_owned()),
     }
@@ -109,16 +109,16 @@ fn mismatch(verdict: &Verdict, local: ClusterId, remote: ClusterId) -> Result<()
     let expected = Refusal::ClusterIdMismatch { local, remote };
     match verdict {
         Verdict::Refuse(refusal) if *refusal == expected => {
-            let said = refusal.to_string();
-            let both = said.contains(&local.to_string()) && said.contains(&remote.to_string());
-            if both { Ok(()) } else { Err(format!("the refusal says only: {said}")) }
+            let text = refusal.to_string();
+            let both = text.contains(&local.to_string()) && text.contains(&remote.to_string());
+            if both { Ok(()) } else { Err(format!("the refusal says only: {text}")) }
         }
         other => Err(format!("{local} meets {remote}: {other:?}")),
     }
 }
 
 /// Encodes and decodes a hello, and checks that it is unchanged.
-pub fn carried(hello: &Hello) -> Result<Hello, String> {
+pub fn round_trip_hello(hello: &Hello) -> Result<Hello, String> {
     let mut bytes = BytesMut::new();
     encode_hello(hello, &mut bytes);
     match decode_hello(&mut Reader::new(&bytes.freeze())) {
@@ -127,7 +127,7 @@ pub fn carried(hello: &Hello) -> Result<Hello, String> {
     }
 }
 
-fn replied(reply: &HelloReply) -> Result<HelloReply, String> {
+fn round_trip_reply(reply: &HelloReply) -> Result<HelloReply, String> {
     let mut bytes = BytesMut::new();
     encode_hello_reply(reply, &mut bytes);
     match decode_hello_reply(&mut Reader::new(&bytes.freeze())) {

@@ -7,7 +7,7 @@
 
 use crate::faults::Fault;
 use crate::plan::Seed;
-use crate::theme::Theme;
+use crate::theme::Scenario;
 use std::collections::BTreeMap;
 
 /// Pairs of a number of enabled kinds of acts, and how many seeds out of 16 have that number.
@@ -20,7 +20,7 @@ pub struct Swarm {
     /// Whether the run has few, slow clients and no faults. This shows how fast virtual time passes
     /// when little happens, and whether an idle cluster stays quiescent.
     pub idle: bool,
-    pub theme: Theme,
+    pub theme: Scenario,
 }
 
 impl Swarm {
@@ -50,7 +50,7 @@ impl Swarm {
         for fault in Fault::ALL.iter().copied().filter(|fault| !fault.is_of_servers()) {
             let draw = seed.stream(fault.name()).next_u64();
             if fault == Fault::GroupMove {
-                // Only `Theme::Moves` enables this fault.
+                // Only `Scenario::Moves` enables this fault.
                 faults.insert(fault, false);
             } else if fault.is_act() {
                 ranked.push((draw, fault));
@@ -64,7 +64,7 @@ impl Swarm {
             let on = if many { draw.is_multiple_of(2) } else { rank < acts };
             faults.insert(fault, on && !calm);
         }
-        let theme = if calm { Theme::None } else { Theme::new(seed) };
+        let theme = if calm { Scenario::None } else { Scenario::new(seed) };
         theme.choose(seed, &mut faults, &mut gap_ticks);
         Swarm { faults, gap_ticks, idle, theme }
     }

@@ -50,14 +50,14 @@ impl fmt::Display for Fate {
 /// A directed link.
 pub type Link = (usize, usize);
 /// A message's send time, and its sequence number among the messages sent on its link at that time.
-pub type Moment = (u64, u32);
+pub type SendTime = (u64, u32);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     Plan { field: String, value: String },
     Act { at_us: u64, word: u64, text: String },
     Call(CallDecision),
-    Message { at: Moment, link: Link, fate: Fate },
+    Message { at: SendTime, link: Link, fate: Fate },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,7 +184,7 @@ fn named<'w>(words: &mut impl Iterator<Item = &'w str>, name: &str) -> Option<u6
 pub struct Script {
     pub acts: VecDeque<(u64, u64, Act)>,
     pub calls: BTreeMap<usize, VecDeque<CallDecision>>,
-    pub fates: BTreeMap<Link, VecDeque<(Moment, Fate)>>,
+    pub fates: BTreeMap<Link, VecDeque<(SendTime, Fate)>>,
 }
 
 impl Script {
@@ -215,14 +215,14 @@ impl Script {
 #[derive(Debug)]
 pub enum Fates {
     Drawn(Option<Vec<Decision>>),
-    Told(BTreeMap<Link, VecDeque<(Moment, Fate)>>),
+    Scripted(BTreeMap<Link, VecDeque<(SendTime, Fate)>>),
 }
 
 impl Fates {
     /// Takes the tape's faults for the message sent at `at`, or returns `None` without a tape. Each
     /// fault applies to the first message at or after its own time.
-    pub fn told(&mut self, link: Link, at: Moment) -> Option<Vec<Fate>> {
-        let Fates::Told(links) = self else { return None };
+    pub fn scripted(&mut self, link: Link, at: SendTime) -> Option<Vec<Fate>> {
+        let Fates::Scripted(links) = self else { return None };
         let Some(queue) = links.get_mut(&link) else { return Some(Vec::new()) };
         let mut now = Vec::new();
         while queue.front().is_some_and(|(moment, _)| *moment <= at) {
@@ -231,7 +231,7 @@ impl Fates {
         Some(now)
     }
 
-    pub fn keep(&mut self, link: Link, at: Moment, fate: Fate) {
+    pub fn keep(&mut self, link: Link, at: SendTime, fate: Fate) {
         if let Fates::Drawn(Some(kept)) = self {
             kept.push(Decision::Message { at, link, fate });
         }

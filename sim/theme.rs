@@ -12,7 +12,7 @@ use quorate::types::prng::Prng;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Theme {
+pub enum Scenario {
     None,
     /// Members are added, removed and replaced in succession, while leaders fail.
     Members,
@@ -30,7 +30,7 @@ pub enum Theme {
     Moves,
 }
 
-/// The membership changes of `Theme::Members`.
+/// The membership changes of `Scenario::Members`.
 const MEMBERS: &[Fault] = &[
     Fault::AddVoter,
     Fault::AddLearner,
@@ -44,7 +44,7 @@ const MEMBERS: &[Fault] = &[
     Fault::Remedy,
 ];
 /// Faults that may interrupt a membership change.
-const BESIDE_MEMBERS: &[Fault] = &[
+const DURING_MEMBER_CHANGES: &[Fault] = &[
     Fault::IsolateLeader,
     Fault::Minority,
     Fault::Partition,
@@ -120,21 +120,21 @@ const MOVES: &[Fault] = &[
     Fault::GroupDestroy,
 ];
 
-impl Theme {
-    pub fn new(seed: &Seed) -> Theme {
+impl Scenario {
+    pub fn new(seed: &Seed) -> Scenario {
         match seed.stream("theme").below(10) {
-            0 | 1 => Theme::Members,
-            2 => Theme::Turns,
-            3 => Theme::Leases,
-            4 => Theme::Fetches,
-            5 => Theme::Moves,
-            _ => Theme::None,
+            0 | 1 => Scenario::Members,
+            2 => Scenario::Turns,
+            3 => Scenario::Leases,
+            4 => Scenario::Fetches,
+            5 => Scenario::Moves,
+            _ => Scenario::None,
         }
     }
 
     /// Enables the scenario's faults. Its acts replace those that were drawn.
     pub fn choose(self, seed: &Seed, faults: &mut BTreeMap<Fault, bool>, gap_ticks: &mut u64) {
-        if self == Theme::None {
+        if self == Scenario::None {
             return;
         }
         let mut rng = seed.stream("theme-faults");
@@ -145,10 +145,10 @@ impl Theme {
             family.iter().copied().filter(|_| rng.chance(of.0, of.1)).collect::<Vec<_>>()
         };
         let chosen = match self {
-            Theme::None => Vec::new(),
-            Theme::Members => {
+            Scenario::None => Vec::new(),
+            Scenario::Members => {
                 let mut chosen = take(&mut rng, MEMBERS, (1, 2));
-                chosen.extend(take(&mut rng, BESIDE_MEMBERS, (1, 4)));
+                chosen.extend(take(&mut rng, DURING_MEMBER_CHANGES, (1, 4)));
                 // The `lost-member-replaced` fault needs a lost member.
                 if chosen.contains(&Fault::Remedy) && rng.chance(2, 3) {
                     chosen.push(Fault::Wipe);
@@ -157,23 +157,23 @@ impl Theme {
                 faults.insert(Fault::LostInChange, rng.chance(1, 2));
                 chosen
             }
-            Theme::Turns => {
+            Scenario::Turns => {
                 faults.insert(Fault::LateReplay, rng.chance(3, 4));
                 faults.insert(Fault::Reorder, rng.chance(1, 2));
                 let chosen = take(&mut rng, TURNS, (1, 2));
                 faults.insert(Fault::TurnReplay, rng.chance(1, 2));
                 chosen
             }
-            Theme::Moves => {
+            Scenario::Moves => {
                 faults.extend([(Fault::CoreOnly, false), (Fault::StandAlone, false)]);
                 faults.extend([(Fault::GroupMove, true), (Fault::LateReplay, rng.chance(1, 2))]);
                 take(&mut rng, MOVES, (1, 7))
             }
-            Theme::Leases => {
+            Scenario::Leases => {
                 faults.insert(Fault::DropClass, rng.chance(1, 3));
                 take(&mut rng, LEASES, (1, 2))
             }
-            Theme::Fetches => {
+            Scenario::Fetches => {
                 let chosen = take(&mut rng, FETCHES, (1, 2));
                 faults.insert(Fault::LogStall, rng.chance(1, 3));
                 faults.insert(Fault::LateReplay, rng.chance(1, 3));
@@ -195,13 +195,13 @@ impl Theme {
         // Any seed may have a few clients that hold leases.
         plan.lease_keepers = pick(&[0, 0, 0, 0, 0, 0, 1, 2]);
         match self {
-            Theme::None => {}
-            Theme::Members => {
+            Scenario::None => {}
+            Scenario::Members => {
                 plan.members = pick(&[3, 3, 3, 5, 4, 2]) as usize;
                 plan.groups = pick(&[1, 1, 2, 3]);
                 plan.think_us = pick(&[2, 10]) * MS;
             }
-            Theme::Turns => {
+            Scenario::Turns => {
                 plan.members = pick(&[3, 5, 5]) as usize;
                 plan.groups = 1;
                 plan.append_bytes = pick(&[64, 64, 512]) as usize;
@@ -210,7 +210,7 @@ impl Theme {
                 plan.think_us = 2 * MS;
                 plan.pre_vote = pick(&[0, 1]) == 1;
             }
-            Theme::Fetches => {
+            Scenario::Fetches => {
                 plan.members = pick(&[3, 3, 5]) as usize;
                 plan.groups = pick(&[1, 2, 3, 4]);
                 plan.tail_entries = pick(&[5, 5, 50]);
@@ -222,13 +222,13 @@ impl Theme {
                 // the group.
                 plan.apply_us = pick(&[300, 3_000, 20_000, 60_000]);
             }
-            Theme::Moves => {
+            Scenario::Moves => {
                 plan.members = pick(&[3, 4, 4, 5]) as usize;
                 (plan.groups, plan.quota_bytes) = (1, 0);
                 plan.tick_us = 20 * MS;
                 plan.think_us = pick(&[10, 40]) * MS;
             }
-            Theme::Leases => {
+            Scenario::Leases => {
                 plan.lease_keepers = pick(&[3, 5, 8]);
                 plan.groups = pick(&[1, 1, 2]);
                 plan.sync_us = pick(&[1, 8]) * MS;

@@ -34,7 +34,7 @@ pub struct Votes {
 impl Votes {
     /// Records a vote request to a voter whose log ends at `own`, which is `None` if not known
     /// exactly.
-    pub fn on_question(&mut self, own: Option<LogEnd>, message: &Message) {
+    pub fn on_vote_request(&mut self, own: Option<LogEnd>, message: &Message) {
         let (announced, pre) = match &message.body {
             MessageBody::Vote { last_index, last_term, .. } => ((*last_term, *last_index), false),
             MessageBody::PreVote { last_index, last_term } => ((*last_term, *last_index), true),
@@ -48,7 +48,7 @@ impl Votes {
     }
 
     /// Checks that a granted vote or pre-vote went to a candidate with an up-to-date log.
-    pub fn on_answer(&self, message: &Message) -> Checked {
+    pub fn on_vote_reply(&self, message: &Message) -> Checked {
         let pre = match &message.body {
             MessageBody::VoteReply { granted: true } => false,
             MessageBody::PreVoteReply { granted: true } => true,
@@ -88,11 +88,11 @@ pub fn self_check() {
     let own = Some((Term(3), LogIndex(10)));
     control("vote-for-an-older-log", |spoilt| {
         let mut votes = Votes::default();
-        votes.on_question(own, &asks(9));
+        votes.on_vote_request(own, &asks(9));
         // The candidate asks again, with a longer log.
         if !spoilt {
-            votes.on_question(own, &asks(10));
+            votes.on_vote_request(own, &asks(10));
         }
-        votes.on_answer(&yes)
+        votes.on_vote_reply(&yes)
     });
 }

@@ -1,5 +1,5 @@
 //! Loses the quorum permanently, and forces one survivor to continue as a cluster of one
-//! (`--force-new-cluster`). The run then continues under all invariants: clients and watchers
+//! (`--convert_directory-new-cluster`). The run then continues under all invariants: clients and watchers
 //! return, new members are added, and the survivor may crash. The final checks verify the result.
 //!
 //! The power may fail while the data directory is being converted. The operator then repeats the
@@ -21,19 +21,19 @@ use std::sync::Arc;
 /// left for new ones.
 const SLOTS: usize = 5;
 /// Number of times that the operator tries to add a member.
-const LOOKS: u64 = 24;
+const ADD_ATTEMPTS: u64 = 24;
 
 impl World {
     /// Heals all faults, then loses all members but one and forces it to continue alone.
-    pub fn go_on_alone(&mut self) -> Checked {
-        let is_fit = self.plan.on(Fault::StandAlone)
+    pub fn force_new_cluster(&mut self) -> Checked {
+        let applies_here = self.plan.on(Fault::StandAlone)
             && !self.plan.on(Fault::CoreOnly)
             && self.slots.len() <= SLOTS;
-        if !is_fit {
+        if !applies_here {
             return Ok(());
         }
         self.heal_all()?;
-        self.calls.are_over = true;
+        self.calls.are_stopped = true;
         self.settle()?;
         let mut draws = self.plan.stream("stand-alone");
         let fit = |m: &usize| {
@@ -43,17 +43,17 @@ impl World {
             // a recent election, would be applied without the checkers seeing it.
             let has_all = |live: &Live| {
                 let holds = |group| {
-                    let last = live.said(group).map(|said| said.last);
-                    last == Some(self.judges.safety.committed_index(group))
+                    let last = live.raft_state(group).map(|raft_state| raft_state.last);
+                    last == Some(self.checkers.safety.committed_index(group))
                 };
                 self.groups().into_iter().all(holds)
             };
-            let is_sound = slot.damaged.is_none() && self.is_whole_member(*m);
+            let is_sound = slot.damaged.is_none() && self.is_full_member(*m);
             is_sound && slot.live.as_ref().is_some_and(has_all)
         };
         let survivors: Vec<usize> = (0..self.slots.len()).filter(fit).collect();
         if survivors.is_empty() {
-            self.clients_go_on();
+            self.resume_clients();
             return Ok(());
         }
         let survivor = survivors[draws.below(survivors.len() as u64) as usize];
@@ -65,14 +65,14 @@ impl World {
                 self.slots[m].condition = Condition::Gone(Gone::Removed);
             }
         }
-        self.force(survivor, draws.chance(1, 2).then(|| 1 + draws.below(40)))?;
+        self.convert_directory(survivor, draws.chance(1, 2).then(|| 1 + draws.below(40)))?;
         // Earlier disk copies belong to the old cluster.
         self.chaos.older.clear();
         self.slots[survivor].earlier = None;
         // No log entry records the new configuration, so give it to the checker directly.
         for group in self.groups() {
-            let at = self.judges.safety.committed_index(group);
-            self.judges.safety.confs.begin(group, at, vec![self.slots[survivor].node]);
+            let at = self.checkers.safety.committed_index(group);
+            self.checkers.safety.confs.begin(group, at, vec![self.slots[survivor].node]);
         }
         self.boot(survivor)?;
         // The power may have failed again during the start.
@@ -90,25 +90,25 @@ impl World {
             "member {survivor} was forced to be the only one, and knows {:?}",
             root.members
         );
-        self.chaos.roster.begins_anew(self.judges.safety.committed_index(GroupId::ROOT), root);
+        self.chaos.roster.reset_to(self.checkers.safety.committed_index(GroupId::ROOT), root);
         self.report.faults.mattered(Fault::StandAlone);
-        self.clients_go_on();
-        for look in 0..LOOKS {
+        self.resume_clients();
+        for attempt in 0..ADD_ATTEMPTS {
             self.replace_lost(draws.next_u64(), 1);
             self.run_until(self.now_us + self.plan.election_us() * 2)?;
             // Crash the survivor, either while it is alone or after it has added members.
-            if look == draws.below(LOOKS) {
+            if attempt == draws.below(ADD_ATTEMPTS) {
                 self.crash(survivor, self.plan.tick_us * draws.between(1, 20), Fault::StandAlone);
             }
         }
         Ok(())
     }
 
-    /// Converts the data directory as `--force-new-cluster` does. With `cut`, the power fails after
+    /// Converts the data directory as `--convert_directory-new-cluster` does. With `cut`, the power fails after
     /// that many disk operations and the conversion is repeated.
-    pub fn force(&mut self, m: usize, cut: Option<u64>) -> Checked {
+    pub fn convert_directory(&mut self, m: usize, cut: Option<u64>) -> Checked {
         let slot = &self.slots[m];
-        let core = CoreConfig::new(slot.birth.cluster, slot.node, slot.incarnation, 1);
+        let core = CoreConfig::new(slot.setup.cluster, slot.node, slot.incarnation, 1);
         let mut config = BootConfig::new("/data", core, Founding::Never);
         config.wal = WalOptions { segment_bytes: self.plan.segment_bytes, spare_segments: 2 };
         let disk: Arc<dyn Disk> = Arc::new(slot.disk.clone());

@@ -30,7 +30,7 @@ const DAMAGES: [Fault; 5] =
 impl World {
     /// Copies the member's disk, and schedules the damage `wait_us` later. The copy supplies stale
     /// pages, and comparing with it shows which part of the WAL precedes later writes.
-    pub(super) fn look_at_disk(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
+    pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
         if self.may_damage(member) {
             let old = self.slots[member].disk.fork();
             self.slots[member].earlier = Some(old);
@@ -40,13 +40,13 @@ impl World {
 
     fn may_damage(&self, m: usize) -> bool {
         let slot = &self.slots[m];
-        let mut lost = self.lost_for_ever();
+        let mut lost = self.lost_voters();
         let fresh = lost.insert(slot.node);
         // Damage each member only once, so that the error can be attributed to its fault. `lost`
         // alone does not ensure this, because it contains no learners.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
         let quiet = slot.sabotaged.is_none() && whole;
-        fresh && quiet && self.bears(&lost)
+        fresh && quiet && self.has_quorum_without(&lost)
     }
 
     pub(super) fn damage(&mut self, m: usize, fault: Fault, draw: u64) {
@@ -133,13 +133,13 @@ impl World {
         // restart the member.
         if self.slots[m].live.is_some() && rng.chance(1, 2) {
             self.power_off(m);
-            self.plan_restart(m, self.now_us + self.plan.tick_us);
+            self.schedule_restart(m, self.now_us + self.plan.tick_us);
         }
     }
 
     /// Copies the disks before the final power failure, if the seed may damage one during the
     /// outage.
-    pub fn look_before_the_end(&mut self) {
+    pub fn copy_disks_for_damage(&mut self) {
         if DAMAGES.iter().any(|fault| self.plan.on(*fault)) {
             for slot in self.slots.iter_mut().filter(|slot| slot.live.is_some()) {
                 slot.earlier = Some(slot.disk.fork());
@@ -176,7 +176,7 @@ impl World {
 
     /// Checks that a member that found damage names one of its own files, and stops it permanently.
     pub fn damage_found(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
-        let fault = self.slots[m].damaged.expect("asked before");
+        let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} stops while at {doing}, {}: {error}", fault.name()));
         let named = match error {
             StorageError::Corrupt { path, .. } | StorageError::Io { path, .. } => {
@@ -191,7 +191,7 @@ impl World {
 
     /// Handles a damaged member that refuses to start because its files are inconsistent.
     pub fn refuses_damage(&mut self, m: usize, error: &BootError) {
-        let fault = self.slots[m].damaged.expect("asked before");
+        let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} refuses to start, {}: {error}", fault.name()));
         self.gone_damaged(m, fault);
     }

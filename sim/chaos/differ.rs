@@ -5,8 +5,8 @@
 //! An alarm must name the first within one election timeout. The second must stop with the reason
 //! within three, and the others continue without it.
 
-use crate::lab::{AGREED, Lab};
-use crate::member::Birth;
+use crate::lab::{AGREED_VALUE, Lab};
+use crate::member::MemberSetup;
 use crate::rules::is_spoilt;
 use crate::safety::{Checked, broken, ensure};
 use crate::world::World;
@@ -18,10 +18,10 @@ use quorate::types::{GroupId, Incarnation};
 const ROOT: GroupId = GroupId::ROOT;
 
 impl World {
-    pub(super) fn replicas_that_differ(
+    pub(super) fn check_diverged_replicas(
         &mut self,
         lab: &mut Lab,
-        births: &[(Birth, Incarnation)],
+        setups: &[(MemberSetup, Incarnation)],
         disks: &[MemDisk],
     ) -> Checked {
         let Some(leader) = lab.leader(ROOT) else { return Ok(()) };
@@ -31,7 +31,7 @@ impl World {
             return Ok(());
         }
         let m = (leader + 1) % lab.len();
-        let (birth, _) = &births[m];
+        let (setup, _) = &setups[m];
         let put = |lab: &mut Lab, value| lab.put(leader, ROOT, b"differ", value).map(drop);
         let failed = |error: &dyn std::fmt::Display| broken!("older-copy", error.to_string());
 
@@ -50,26 +50,26 @@ impl World {
         }
         let process = self.processes + 1;
         let disk = older.fork();
-        if let Err(error) = lab.restart(m, &self.plan, birth, &disk, process) {
+        if let Err(error) = lab.restart(m, &self.plan, setup, &disk, process) {
             return failed(&error);
         }
-        let is_told = lab.run(3, ended);
+        let has_stopped = lab.run(3, ended);
         ensure!(
-            matches!(is_told, Ok(true)),
+            matches!(has_stopped, Ok(true)),
             "older-copy",
-            "member {m} goes on with an older copy: {is_told:?}, {:?}",
+            "member {m} goes on with an older copy: {has_stopped:?}, {:?}",
             lab.stopped
         );
         // Give the member its up-to-date directory back, as if it had been replaced.
-        if let Err(error) = lab.restart(m, &self.plan, birth, &disks[m].fork(), process) {
+        if let Err(error) = lab.restart(m, &self.plan, setup, &disks[m].fork(), process) {
             return failed(&error);
         }
         lab.stopped.clear();
-        lab.traitor = (!is_spoilt("differs-unnoticed")).then_some(m);
-        if let Err(error) = put(lab, AGREED) {
+        lab.diverging_member = (!is_spoilt("differs-unnoticed")).then_some(m);
+        if let Err(error) = put(lab, AGREED_VALUE) {
             return broken!("differs-unnoticed", error);
         }
-        let node = birth.node;
+        let node = setup.node;
         let named = |lab: &Lab| {
             let (_, _, alarms) = lab.live(leader).numbers(ROOT);
             alarms.contains(&(node, AlarmKind::Corrupt))

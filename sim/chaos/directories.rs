@@ -35,25 +35,25 @@ impl World {
     pub(super) fn other_clusters_directory(&mut self, m: usize) -> Checked {
         self.report.faults.fired(Fault::OtherClusterDir);
         let node = self.slots[m].node;
-        let Some(foreign) = self.found_foreign(m, Fault::OtherClusterDir)? else { return Ok(()) };
+        let Some(foreign) = self.start_foreign(m, Fault::OtherClusterDir)? else { return Ok(()) };
         let disk = foreign.disk.fork();
         let before = contents(&disk);
         let slot = &self.slots[m];
         let process = self.processes + 1;
-        let booted = Live::boot(&self.plan, &slot.birth, slot.incarnation, &disk, process);
-        let (ours, theirs) = (slot.birth.cluster, foreign.birth.cluster);
+        let booted = Live::boot(&self.plan, &slot.setup, slot.incarnation, &disk, process);
+        let (ours, theirs) = (slot.setup.cluster, foreign.setup.cluster);
         match booted {
             Err(error @ BootError::OtherCluster { expected, found, .. })
                 if (expected, found) == (ours, theirs) =>
             {
-                let said = match is_spoilt("cluster-id-untold") {
+                let text = match is_spoilt("cluster-id-untold") {
                     true => String::new(),
                     false => error.to_string(),
                 };
                 ensure!(
-                    said.contains(&ours.to_string()) && said.contains(&theirs.to_string()),
+                    text.contains(&ours.to_string()) && text.contains(&theirs.to_string()),
                     "cluster-id-untold",
-                    "member {m} refuses a directory of {theirs}, and says: {said}"
+                    "member {m} refuses a directory of {theirs}, and says: {text}"
                 );
             }
             Err(error) => return broken!("other-cluster-dir", format!("member {m}: {error}")),
@@ -79,7 +79,7 @@ impl World {
             return Ok(());
         }
         let before = contents(&own);
-        let booted = Live::boot(&self.plan, &foreign.birth, foreign.incarnation, &own, process);
+        let booted = Live::boot(&self.plan, &foreign.setup, foreign.incarnation, &own, process);
         let verdict = booted.map(|_| "starts".to_owned());
         ensure!(
             matches!(verdict, Err(BootError::OtherCluster { .. })),
@@ -113,7 +113,7 @@ impl World {
         let before = contents(&disk);
         let slot = &self.slots[m];
         let process = self.processes + 1;
-        let booted = Live::boot(&self.plan, &slot.birth, slot.incarnation, &disk, process);
+        let booted = Live::boot(&self.plan, &slot.setup, slot.incarnation, &disk, process);
         let (ours, theirs) = (slot.node, self.slots[other].node);
         ensure!(
             matches!(
@@ -149,11 +149,11 @@ impl World {
         self.report.faults.fired(Fault::OlderStore);
         let process = self.processes + 1;
         let slot = &self.slots[m];
-        let whole = Live::boot(&self.plan, &slot.birth, slot.incarnation, &now.fork(), process);
+        let whole = Live::boot(&self.plan, &slot.setup, slot.incarnation, &now.fork(), process);
         if put_back(&now, &bytes).is_err() {
             return Ok(());
         }
-        let mixed = Live::boot(&self.plan, &slot.birth, slot.incarnation, &now, process);
+        let mixed = Live::boot(&self.plan, &slot.setup, slot.incarnation, &now, process);
         match (whole, mixed) {
             (Ok((live, whole)), Ok((_, mixed))) => {
                 let catalogue = &live.root().catalogue;
@@ -166,7 +166,7 @@ impl World {
                     catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
                 });
                 // Whether a log is unchanged since its group was created or fetched.
-                let new_born = |log: &&LogShape| log.terms.is_empty() && log.hard.vote.is_none();
+                let is_untouched = |log: &&LogShape| log.terms.is_empty() && log.hard.vote.is_none();
                 let ends = |logs: BTreeMap<&GroupId, &LogShape>| {
                     let end = |(g, log): (&GroupId, &LogShape)| {
                         (*g, log.last(), log.hard.term, log.hard.vote)
@@ -191,16 +191,16 @@ impl World {
                     there.into_iter().partition(|(group, log)| fetched(group, log));
                 // A group that was created since the copy and is still unused is created again when
                 // the root group's log is replayed.
-                let unborn = |group: &GroupId, own: &LogShape| {
-                    !mixed.logs.contains_key(group) && new_born(&own)
+                let is_recreated = |group: &GroupId, own: &LogShape| {
+                    !mixed.logs.contains_key(group) && is_untouched(&own)
                 };
                 let own = whole
                     .logs
                     .iter()
-                    .filter(|(group, own)| !before.contains_key(group) && !unborn(group, own));
+                    .filter(|(group, own)| !before.contains_key(group) && !is_recreated(group, own));
                 let (there, own) = (ends(there), ends(own.collect()));
                 ensure!(
-                    there == own && gone.values().all(new_born),
+                    there == own && gone.values().all(is_untouched),
                     "older-store",
                     "member {m} with an older store comes up with {there:?} and the destroyed \
                      {:?}, with its own with {own:?}",

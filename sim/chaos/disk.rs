@@ -10,7 +10,7 @@ use quorate::types::StorageError;
 
 impl World {
     /// Arms a fault on the member's disk by calling `set`, unless one is already armed.
-    fn sabotage(&mut self, m: usize, fault: Fault, down_us: u64, set: impl FnOnce(&MemDisk)) {
+    fn arm_disk_fault(&mut self, m: usize, fault: Fault, down_us: u64, set: impl FnOnce(&MemDisk)) {
         let slot = &mut self.slots[m];
         if slot.live.is_some() && slot.sabotaged.is_none() && !slot.wiped {
             slot.sabotaged = Some(fault);
@@ -21,13 +21,13 @@ impl World {
     }
 
     pub(super) fn crash_in_write(&mut self, m: usize, after_ops: u64, down_us: u64) {
-        self.sabotage(m, Fault::CrashInWrite, down_us, |disk| disk.set_crash_after(after_ops));
+        self.arm_disk_fault(m, Fault::CrashInWrite, down_us, |disk| disk.set_crash_after(after_ops));
     }
 
     pub(super) fn disk_error(&mut self, m: usize, down_us: u64) {
         let op = if self.chaos.details.chance(1, 2) { FaultOp::Write } else { FaultOp::Sync };
         let fault = DiskFault::nth(op, FaultKind::Io, 1 + self.chaos.details.below(20));
-        self.sabotage(m, Fault::DiskError, down_us, |disk| disk.inject(fault));
+        self.arm_disk_fault(m, Fault::DiskError, down_us, |disk| disk.inject(fault));
     }
 
     /// Makes one disk operation of a random kind fail, such as a read, a rename or a file creation.
@@ -51,10 +51,10 @@ impl World {
             FaultOp::Create | FaultOp::Write | FaultOp::Sync | FaultOp::SetLen | FaultOp::Allocate
         );
         let full = may_fill && (draw >> 8).is_multiple_of(3);
-        self.judges.history.full_disk |= full;
+        self.checkers.history.full_disk |= full;
         let kind = if full { FaultKind::NoSpace } else { FaultKind::Io };
         let fault = DiskFault::nth(op, kind, 1 + (draw >> 16) % often);
-        self.sabotage(m, Fault::IoError, down_us, |disk| disk.inject(fault));
+        self.arm_disk_fault(m, Fault::IoError, down_us, |disk| disk.inject(fault));
     }
 
     /// Fills the member's disk except for `slack` bytes, and frees the space after `for_us`.
@@ -64,7 +64,7 @@ impl World {
         if slot.live.is_some() && slot.full_until_us == 0 && !slot.wiped {
             slot.full_until_us = until_us;
             slot.disk.set_capacity(Some(slot.disk.used_bytes() + slack));
-            self.judges.history.full_disk = true;
+            self.checkers.history.full_disk = true;
             self.report.faults.fired(Fault::NoSpace);
             self.at(until_us, Event::Act { act: Act::SpaceBack { member } });
         }
@@ -110,7 +110,7 @@ impl World {
             self.crash_disk(m);
         }
         self.stop_process(m);
-        self.plan_restart(m, until_us + 1);
+        self.schedule_restart(m, until_us + 1);
         Ok(())
     }
 

@@ -9,10 +9,10 @@
 
 use crate::faults::Fault;
 use crate::lab::Lab;
-use crate::member::{Birth, FOREIGN_CLUSTER, Origin};
+use crate::member::{MemberSetup, FOREIGN_CLUSTER, Origin};
 use crate::rules::is_spoilt;
 use crate::safety::{Checked, Violation, broken, ensure};
-use crate::strangers::{impostors, old_id, strangers};
+use crate::strangers::{check_impostors, check_wrong_cluster_id, strangers};
 use crate::world::World;
 use bytes::BytesMut;
 use quorate::io::MemDisk;
@@ -27,7 +27,7 @@ use quorate::types::{GroupId, Incarnation, LogIndex, Message, MessageBody, Term}
 pub struct Foreign {
     pub lab: Lab,
     pub disk: MemDisk,
-    pub birth: Birth,
+    pub setup: MemberSetup,
     pub incarnation: Incarnation,
     /// The fault that created this member.
     pub by: Fault,
@@ -35,14 +35,14 @@ pub struct Foreign {
 
 impl World {
     /// Starts a foreign one-member cluster with the address and member ID of member `m`.
-    pub(super) fn found_foreign(
+    pub(super) fn start_foreign(
         &mut self,
         m: usize,
         by: Fault,
     ) -> Result<Option<Foreign>, Violation> {
         let mut draws = Prng::stream(self.processes, "foreign");
-        let own = &self.slots[m].birth;
-        let birth = Birth {
+        let own = &self.slots[m].setup;
+        let setup = MemberSetup {
             binary: Default::default(),
             cluster: match is_spoilt("foreign-heard") || is_spoilt("other-cluster-dir") {
                 true => own.cluster,
@@ -60,7 +60,7 @@ impl World {
         if is_spoilt("foreign-lab") {
             disk.set_crash_after(1);
         }
-        if let Err(error) = lab.start(&self.plan, &birth, incarnation, &disk, process) {
+        if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
             return broken!("foreign-lab", format!("a cluster of one does not start: {error}"));
         }
         let settled = lab.settle(&groups);
@@ -68,7 +68,7 @@ impl World {
         if let Err(error) = lab.put(0, GroupId::ROOT, b"foreign", b"data") {
             return broken!("foreign-lab", format!("a cluster of one does not write: {error}"));
         }
-        Ok(Some(Foreign { lab, disk, birth, incarnation, by }))
+        Ok(Some(Foreign { lab, disk, setup, incarnation, by }))
     }
 
     /// Crashes a member, and lets a member of another cluster answer and dial from its address.
@@ -77,7 +77,7 @@ impl World {
             return Ok(());
         }
         self.crash(m, for_us, Fault::ForeignPeer);
-        self.put_in_place(m, Fault::ForeignPeer)
+        self.install_foreign(m, Fault::ForeignPeer)
     }
 
     /// Replaces a member's process with a foreign one while its streams are open and messages are
@@ -90,13 +90,13 @@ impl World {
         self.report.faults.fired(Fault::MidStream);
         slot.disk.kill_process();
         self.stop_process(m);
-        self.plan_restart(m, self.now_us + for_us);
+        self.schedule_restart(m, self.now_us + for_us);
         self.note(|| format!("{m} is another cluster's process from now on"));
-        self.put_in_place(m, Fault::MidStream)
+        self.install_foreign(m, Fault::MidStream)
     }
 
-    fn put_in_place(&mut self, m: usize, by: Fault) -> Checked {
-        let Some(foreign) = self.found_foreign(m, by)? else { return Ok(()) };
+    fn install_foreign(&mut self, m: usize, by: Fault) -> Checked {
+        let Some(foreign) = self.start_foreign(m, by)? else { return Ok(()) };
         self.chaos.foreign.insert(m, foreign);
         for other in self.up() {
             self.meet_foreign(other, m)?;
@@ -118,7 +118,7 @@ impl World {
         }
         // The core is a second defense behind the handshake: it must refuse a frame with the wrong
         // incarnation.
-        let (node, here) = (foreign.birth.node, live.identity().node);
+        let (node, here) = (foreign.setup.node, live.identity().node);
         if live.bound(node).is_some() {
             let message = Message {
                 group: GroupId::ROOT,
@@ -144,7 +144,7 @@ impl World {
 
     /// Delivers a frame from the old process's stream to the foreign process, and checks that it
     /// cannot be taken for the start of a stream.
-    pub fn stray(&mut self, to: usize, what: &NodeMessage) -> Checked {
+    pub fn deliver_to_foreign(&mut self, to: usize, what: &NodeMessage) -> Checked {
         let Some(foreign) = self.chaos.foreign.get(&to) else { return Ok(()) };
         let frame = match what {
             NodeMessage::Raft(messages) => PeerFrame::Raft(messages.clone()),
@@ -169,35 +169,35 @@ impl World {
     /// Checks that the member refuses another cluster's ID, impostors and impossible terms. As in
     /// etcd, client requests carry no cluster ID, so the ID comes from a peer, on either kind of
     /// stream.
-    pub(super) fn old_client_id(&mut self, m: usize) -> Checked {
+    pub(super) fn check_wrong_identities(&mut self, m: usize) -> Checked {
         let Some(live) = self.slots[m].live.as_ref() else { return Ok(()) };
         if self.slots[m].wiped {
             return Ok(());
         }
         self.report.faults.fired(Fault::OldId);
-        if let Err(why) = old_id(live, FOREIGN_CLUSTER) {
+        if let Err(why) = check_wrong_cluster_id(live, FOREIGN_CLUSTER) {
             return broken!(
                 "foreign-heard",
                 format!("member {m}, spoken to with an old id: {why}")
             );
         }
-        if let Err(why) = impostors(live) {
+        if let Err(why) = check_impostors(live) {
             return broken!("liar-heard", format!("member {m}: {why}"));
         }
-        self.member_that_lies(m)?;
+        self.check_impossible_terms(m)?;
         self.report.faults.mattered(Fault::OldId);
         Ok(())
     }
 
     /// Checks that the member ignores peers' messages with terms that no election can have reached.
-    fn member_that_lies(&mut self, m: usize) -> Checked {
+    fn check_impossible_terms(&mut self, m: usize) -> Checked {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);
         let here = live.identity().node;
         let peers: Vec<_> = live.peers().collect();
         for from in peers {
             let Some(incarnation) = live.bound(from) else { continue };
-            let own = live.said(GroupId::ROOT).map_or(Term::ZERO, |said| said.term);
+            let own = live.raft_state(GroupId::ROOT).map_or(Term::ZERO, |raft_state| raft_state.term);
             if own == Term::ZERO {
                 continue;
             }

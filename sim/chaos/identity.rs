@@ -39,7 +39,7 @@ impl World {
             slot.wiped
                 || slot.is_gone()
                 || slot.live.as_ref().is_some_and(|l| {
-                    l.bound(node) == Some(incarnation) && l.holds_for_good(GroupId::ROOT, bound_at)
+                    l.bound(node) == Some(incarnation) && l.is_checkpointed(GroupId::ROOT, bound_at)
                 })
         });
         if !known {
@@ -54,14 +54,14 @@ impl World {
         slot.incarnation = Incarnation(seed | 1);
         slot.wiped = true;
         slot.sabotaged = None;
-        self.judges.safety.on_wiped(node);
-        self.plan_restart(m, self.now_us + 50 * MS);
+        self.checkers.safety.on_wiped(node);
+        self.schedule_restart(m, self.now_us + 50 * MS);
         Ok(())
     }
 
     /// Lets a member that is not yet bound to its data directory learn the membership from every
     /// peer that it can reach.
-    fn ask_around(&mut self, m: usize) {
+    fn discover_members(&mut self, m: usize) {
         if self.slots[m].live.as_ref().is_none_or(|live| live.is_bound()) {
             return;
         }
@@ -101,10 +101,10 @@ impl World {
             return Ok(false);
         }
         let wiped = self.slots[from].wiped || self.slots[to].wiped;
-        self.ask_around(from);
-        self.ask_around(to);
+        self.discover_members(from);
+        self.discover_members(to);
         let Some(mut dialer) = self.slots[from].live.take() else { return Ok(false) };
-        let mut verdicts = member::meet(&mut dialer, self.live(to));
+        let mut verdicts = member::shake_hands(&mut dialer, self.live(to));
         if is_spoilt("handshake-refused") {
             let (local, remote) = (CLUSTER, FOREIGN_CLUSTER);
             verdicts.0 = Some(Refusal::ClusterIdMismatch { local, remote });
@@ -135,8 +135,8 @@ impl World {
                 self.net.connect(from, to, processes);
                 for (m, other, peer) in [(from, to, b), (to, from, a)] {
                     let version = self.live(other).supported();
-                    self.tell_after(1, m, Action::PeerSupports { peer, version });
-                    self.tell_after(1, m, Action::PeerUp { peer });
+                    self.deliver_after(1, m, Action::PeerSupports { peer, version });
+                    self.deliver_after(1, m, Action::PeerUp { peer });
                 }
                 Ok(true)
             }
@@ -157,7 +157,7 @@ impl World {
                 // A removed member learns of its removal from the refusal, and stops once most of
                 // its known peers agree. If those peers are gone it only logs a warning, and after
                 // the fault phase an operator acts on that.
-                let mut told = false;
+                let mut is_removal = false;
                 for (m, why, by) in [(from, &there, b), (to, &here, a)] {
                     if let Some(Refusal::RemovedMember { .. }) = why {
                         ensure!(
@@ -165,12 +165,12 @@ impl World {
                             "handshake-refused",
                             "{by} takes member {m} for removed"
                         );
-                        told = true;
+                        is_removal = true;
                         let agreed = self.live(m).is_refused_by(by) || !self.chaos.is_on;
-                        self.tell_after(1, m, Action::ToldRemoved { by, agreed });
+                        self.deliver_after(1, m, Action::ToldRemoved { by, agreed });
                     }
                 }
-                if told {
+                if is_removal {
                     self.report.faults.mattered(Fault::RemovedReturns);
                     return Ok(false);
                 }

@@ -5,12 +5,12 @@
 //! The other cluster is a single member in a `Lab`. Its applied entries are fed to the reference
 //! model, and the history continues from that state.
 
-use super::restored::{Open, SNAPSHOT, opened, restore_config, restore_somehow, save};
+use super::restored::{Open, SNAPSHOT, opened, restore_config, restore_maybe_crashing, save};
 use crate::ages;
 use crate::faults::Fault;
 use crate::history::Answer;
 use crate::lab::Lab;
-use crate::member::{Birth, Origin, STORE};
+use crate::member::{MemberSetup, Origin, STORE};
 use crate::model::Model;
 use crate::plan::Plan;
 use crate::safety::{Checked, broken};
@@ -60,7 +60,7 @@ impl World {
         };
         let skipped = if draws.chance(1, 3) { draws.between(1, 1_000) as i64 } else { 0 };
         self.note(|| format!("the members are restored from another cluster's {from:?}"));
-        let restored = live_before(&plan, from, &mut draws)
+        let restored = run_old_cluster(&plan, from, &mut draws)
             .and_then(|past| self.restore_all(&past, from, skipped, &mut draws).map(|()| past));
         let past = match restored {
             Ok(past) => past,
@@ -71,8 +71,8 @@ impl World {
                 self.report.faults.mattered(Fault::Inherited);
             }
             model.rebase(skipped);
-            self.judges.ages.committed(0, group, model.revision());
-            self.judges.history.inherit(group, model);
+            self.checkers.ages.committed(0, group, model.revision());
+            self.checkers.history.inherit(group, model);
         }
         Ok(())
     }
@@ -101,9 +101,9 @@ impl World {
         };
         for m in 0..self.slots.len() {
             let slot = &self.slots[m];
-            let mut config = restore_config(&self.plan, &slot.birth, slot.incarnation);
+            let mut config = restore_config(&self.plan, &slot.setup, slot.incarnation);
             config.skip_revisions = skipped;
-            restore_somehow(&slot.disk, source, &config, draws)?;
+            restore_maybe_crashing(&slot.disk, source, &config, draws)?;
             self.report.effects.drain(m, &self.slots[m].disk);
         }
         Ok(())
@@ -118,19 +118,19 @@ struct Past {
     models: BTreeMap<GroupId, Model>,
 }
 
-fn live_before(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String> {
+fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String> {
     let mut plan = plan.clone();
     // Disable the quota, because its alarms would name a member that the new cluster does not know.
     plan.quota_bytes = 0;
     let groups: Vec<GroupId> = (1..=plan.groups).map(GroupId).collect();
     let (node, peer_urls) = (NodeId(0x99), vec!["http://before:2380".to_owned()]);
     let origin = Origin::New { members: vec![(node, peer_urls.clone())] };
-    let birth =
-        Birth { cluster: ClusterId(0xbef0), node, peer_urls, origin, binary: Default::default() };
+    let setup =
+        MemberSetup { cluster: ClusterId(0xbef0), node, peer_urls, origin, binary: Default::default() };
     let mut lab = Lab::new(&plan);
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);
-    lab.start(&plan, &birth, incarnation, &disk, 0).map_err(|error| error.to_string())?;
+    lab.start(&plan, &setup, incarnation, &disk, 0).map_err(|error| error.to_string())?;
     if !lab.settle(&groups)? {
         return Err("a member alone does not lead".to_owned());
     }
@@ -160,8 +160,8 @@ fn live_before(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String
     }
     if from == From::Store {
         let first = MemDisk::new(draws.next_u64());
-        let config = restore_config(&plan, &birth, incarnation);
-        restore_somehow(&first, &|| opened(&past.base, SNAPSHOT), &config, draws)?;
+        let config = restore_config(&plan, &setup, incarnation);
+        restore_maybe_crashing(&first, &|| opened(&past.base, SNAPSHOT), &config, draws)?;
         past.base = first;
     }
     Ok(past)
@@ -174,7 +174,7 @@ impl Past {
             if entry.kind != EntryKind::Command {
                 continue;
             }
-            let proposal = decode_proposal(&entry.data).expect("it was applied");
+            let proposal = decode_proposal(&entry.data).expect("an applied entry decodes");
             let AnyCommand::Keyspace(command) = &proposal.command else { continue };
             let model = self.models.get_mut(&group).expect("one of the groups");
             let by = proposal.caller.as_ref();

@@ -8,7 +8,7 @@
 use crate::ages;
 use crate::conf::{changed, is_quorum};
 use crate::faults::Fault;
-use crate::member::{Birth, CLUSTER, Origin};
+use crate::member::{MemberSetup, CLUSTER, Origin};
 use crate::plan::{MS, Plan, SECOND};
 use crate::safety::{Checked, ensure};
 use crate::world::{Condition, Gone, SLOTS_MAX, Slot, World};
@@ -55,7 +55,7 @@ pub struct Roster {
     pub index: LogIndex,
     /// The root state that members reported after each index, with the first member that reported
     /// it.
-    told: BTreeMap<LogIndex, (Arc<RootState>, NodeId)>,
+    reported: BTreeMap<LogIndex, (Arc<RootState>, NodeId)>,
     asked: Option<Asked>,
     /// New members whose addition was requested. Each needs a slot if its change commits, which may
     /// happen minutes after the request timed out.
@@ -71,7 +71,7 @@ impl Roster {
             rng: plan.stream("membership"),
             root: Arc::default(),
             index: LogIndex::ZERO,
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             asked: None,
             expected: BTreeSet::new(),
             tokens: TOKENS,
@@ -81,8 +81,8 @@ impl Roster {
     }
 
     /// Resets the membership to `root` as of `index`, for a change that no log entry records.
-    pub fn begins_anew(&mut self, index: LogIndex, root: Arc<RootState>) {
-        self.told.clear();
+    pub fn reset_to(&mut self, index: LogIndex, root: Arc<RootState>) {
+        self.reported.clear();
         (self.index, self.root, self.asked) = (index, root, None);
     }
 
@@ -107,7 +107,7 @@ impl Roster {
         let binds = |root: &RootState| {
             root.members.get(&node).is_some_and(|m| m.incarnation == Some(incarnation))
         };
-        self.told.iter().find(|(_, (root, _))| binds(root)).map(|(index, _)| *index)
+        self.reported.iter().find(|(_, (root, _))| binds(root)).map(|(index, _)| *index)
     }
 
     /// Returns the configuration that every group will converge to, given the current membership.
@@ -126,16 +126,16 @@ impl World {
     /// Checks a group's configuration change at `index`. It must not remove a member that was never
     /// departing, or add a removed one back.
     pub fn on_conf_change(&self, group: GroupId, index: LogIndex, change: &ConfChange) -> Checked {
-        let Roster { root, told, .. } = &self.chaos.roster;
+        let Roster { root, reported, .. } = &self.chaos.roster;
         if root.catalogue.groups.get(&group).is_none_or(|listed| listed.placement.is_some()) {
             return Ok(());
         }
-        let was_to_go = |id| told.values().any(|(root, _)| root.departing().contains(id));
+        let was_to_go = |id| reported.values().any(|(root, _)| root.departing().contains(id));
         for (kind, id) in &change.changes {
             let is_backwards = match kind {
                 ConfChangeKind::Remove => root.members.contains_key(id) && !was_to_go(id),
                 _ => {
-                    root.removed.contains(id) && self.judges.safety.confs.dropped(group, index, *id)
+                    root.removed.contains(id) && self.checkers.safety.confs.dropped(group, index, *id)
                 }
             };
             ensure!(
@@ -152,7 +152,7 @@ impl World {
     pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<RootState>) -> Checked {
         let node = self.slots[m].node;
         let (old, who) =
-            self.chaos.roster.told.entry(index).or_insert_with(|| (root.clone(), node)).clone();
+            self.chaos.roster.reported.entry(index).or_insert_with(|| (root.clone(), node)).clone();
         ensure!(
             old == *root,
             "membership-equality",
@@ -166,7 +166,7 @@ impl World {
         let before = std::mem::replace(&mut self.chaos.roster.root, root.clone());
         for group in before.catalogue.groups.keys() {
             if !root.catalogue.groups.contains_key(group) {
-                self.judges.safety.on_destroyed(*group);
+                self.checkers.safety.on_destroyed(*group);
                 self.report.faults.mattered(Fault::GroupDestroy);
             }
         }
@@ -183,11 +183,11 @@ impl World {
                 self.report.faults.mattered(Fault::GroupSuspend);
                 self.service.groups.retain(|serving| *serving != group);
             }
-            if self.judges.safety.confs.is_known(group) {
+            if self.checkers.safety.confs.is_known(group) {
                 continue;
             }
-            self.judges.safety.found(group, born.iter().copied().collect());
-            self.judges.history.found(group, self.plan.drift_ppm());
+            self.checkers.safety.found(group, born.iter().copied().collect());
+            self.checkers.history.found(group, self.plan.drift_ppm());
             self.report.faults.mattered(Fault::GroupCreate);
         }
         for (id, member) in &root.members {
@@ -197,16 +197,16 @@ impl World {
             self.chaos.roster.expected.remove(id);
             let m = self.slots.len();
             assert!(m < SLOTS_MAX, "no slot is left for {id}");
-            let birth = Birth {
+            let setup = MemberSetup {
                 cluster: CLUSTER,
                 node: *id,
                 peer_urls: member.peer_urls.clone(),
                 origin: Origin::Join,
                 binary: super::first_binary(&self.plan, m),
             };
-            self.slots.push(Slot::new(&self.plan, m, birth));
+            self.slots.push(Slot::new(&self.plan, m, setup));
             if self.chaos.is_on && self.service.phase.is_none() {
-                self.power_may_fail_at_birth(m);
+                self.maybe_crash_at_creation(m);
             }
             // The new member starts immediately, after a while, or only at the healing. If the
             // change commits after the healing, the last option no longer applies.
@@ -218,7 +218,7 @@ impl World {
             };
             let at = self.now_us + delay;
             self.note(|| format!("{m} is to join as {id}"));
-            self.plan_restart(m, at);
+            self.schedule_restart(m, at);
         }
         Ok(())
     }
@@ -228,7 +228,7 @@ impl World {
     }
 
     /// Picks a random existing group.
-    pub(super) fn some_group(&mut self) -> GroupId {
+    pub(super) fn random_group(&mut self) -> GroupId {
         let draw = self.chaos.details.next_u64();
         self.group_by(draw)
     }
@@ -244,16 +244,16 @@ impl World {
 
     /// Asks the cluster to leave a joint configuration that it would not leave automatically.
     pub fn leave_joint(&mut self) {
-        let conf = self.judges.safety.confs.newest(GroupId::ROOT);
+        let conf = self.checkers.safety.confs.newest(GroupId::ROOT);
         if conf.is_joint() && !conf.auto_leave {
             let change = MembershipChange::LeaveJoint;
-            self.ask_change(Fault::JointChange, change, ConfChange::default());
+            self.request_change(Fault::JointChange, change, ConfChange::default());
         }
     }
 
     /// Lets member `m` dial all running members. A removed member sends no messages, but its
     /// transport keeps dialing and so learns why it is refused.
-    pub fn dial_everybody(&mut self, m: usize) -> Checked {
+    pub fn dial_all(&mut self, m: usize) -> Checked {
         for other in 0..self.slots.len() {
             if other != m && self.slots[m].live.is_some() && self.slots[other].live.is_some() {
                 self.connect(m, other)?;
@@ -263,12 +263,12 @@ impl World {
     }
 
     /// Returns whether `m` is a current member that has the state of all its groups.
-    pub fn is_whole_member(&self, m: usize) -> bool {
+    pub fn is_full_member(&self, m: usize) -> bool {
         self.is_member(m) && self.slots[m].settled
     }
 
     /// Returns whether the members and groups are still those that the run began with.
-    pub(super) fn is_as_founded(&self) -> bool {
+    pub(super) fn has_initial_membership(&self) -> bool {
         let root = &self.chaos.roster.root;
         self.slots.len() == self.plan.members
             && root.removed.is_empty()
@@ -281,7 +281,7 @@ impl World {
     /// Whether the slot is one of the cluster's members, and not gone.
     pub fn is_member(&self, m: usize) -> bool {
         let slot = &self.slots[m];
-        slot.birth.cluster == CLUSTER
+        slot.setup.cluster == CLUSTER
             && !slot.is_gone()
             && self.chaos.roster.root.members.contains_key(&slot.node)
     }
@@ -295,7 +295,7 @@ impl World {
     /// commits.
     pub fn active_confs(&self) -> Vec<ConfState> {
         let mut all: Vec<ConfState> =
-            self.groups().into_iter().flat_map(|g| self.judges.safety.confs.active(g)).collect();
+            self.groups().into_iter().flat_map(|g| self.checkers.safety.confs.active(g)).collect();
         let mut targets = vec![self.chaos.roster.wanted()];
         if let Some(asked) = self.asked() {
             let more: Vec<ConfState> =
@@ -325,12 +325,12 @@ impl World {
                 !slot.is_gone() && !slot.wiped
             })
         };
-        self.judges.safety.changes.is_open(GroupId::ROOT, applied, counts)
+        self.checkers.safety.changes.is_open(GroupId::ROOT, applied, counts)
     }
 
     /// Returns whether every configuration that `change` passes through has a quorum of recoverable
     /// members.
-    fn is_bearable(&self, change: &ConfChange) -> bool {
+    fn keeps_quorum(&self, change: &ConfChange) -> bool {
         let able = |id: NodeId| {
             self.chaos.roster.root.members.get(&id).is_none_or(|_| {
                 self.index_of(CLUSTER, id).is_none_or(|m| {
@@ -346,8 +346,8 @@ impl World {
     }
 
     /// Sends a membership change to the leader or a random member, and sometimes sends it twice.
-    fn ask_change(&mut self, fault: Fault, change: MembershipChange, conf: ConfChange) {
-        if !self.is_bearable(&conf) {
+    fn request_change(&mut self, fault: Fault, change: MembershipChange, conf: ConfChange) {
+        if !self.keeps_quorum(&conf) {
             return;
         }
         let up = self.up();
@@ -381,7 +381,7 @@ impl World {
             self.chaos.roster.tokens += 1;
             let token = Token(self.chaos.roster.tokens);
             tokens.push(token);
-            self.tell_after(delay, m, Action::Membership { token, change: change.clone() });
+            self.deliver_after(delay, m, Action::Membership { token, change: change.clone() });
         }
         let until_us = self.now_us + 6 * SECOND + 5 * self.plan.election_us();
         let unknown = |id: &NodeId| self.index_of(CLUSTER, *id).is_none();
@@ -393,7 +393,7 @@ impl World {
     }
 
     /// Handles the response to one of the nemesis' membership requests.
-    pub fn change_answered(&mut self, token: Token, result: &Result<Answer, ApiError>) {
+    pub fn on_change_response(&mut self, token: Token, result: &Result<Answer, ApiError>) {
         let Some(asked) = self.chaos.roster.asked.as_mut() else { return };
         let Some(at) = asked.tokens.iter().position(|t| *t == token) else { return };
         asked.tokens.remove(at);
@@ -407,7 +407,7 @@ impl World {
             Err(_) => {}
         }
         asked.done |= result.is_ok();
-        asked.unsure |= result.as_ref().is_err_and(is_unsure);
+        asked.unsure |= result.as_ref().is_err_and(is_outcome_unknown);
         // If any request had an unknown outcome, the change may still commit.
         if asked.tokens.is_empty() && (asked.done || !asked.unsure) {
             if !asked.done {
@@ -422,7 +422,7 @@ impl World {
     pub(super) fn change_members(&mut self, fault: Fault, draw: u64) {
         self.chaos.roster.rng = Prng::new(draw);
         if fault == Fault::GroupMove {
-            return self.move_something(draw);
+            return self.change_placement(draw);
         }
         if self.asked().is_some() {
             return;
@@ -432,9 +432,9 @@ impl World {
             Fault::AddLearner => self.add(fault, true),
             Fault::Promote => self.promote(),
             Fault::Remove => {
-                if let Some(id) = self.some_member() {
+                if let Some(id) = self.random_member() {
                     let conf = one(ConfChangeKind::Remove, id);
-                    self.ask_change(fault, MembershipChange::Remove { id }, conf);
+                    self.request_change(fault, MembershipChange::Remove { id }, conf);
                 }
             }
             Fault::Replace | Fault::JointChange => self.joint(fault),
@@ -444,14 +444,14 @@ impl World {
                     self.chaos.roster.created += 1;
                     let name = format!("young-{}", self.chaos.roster.created);
                     let command = RootCommand::CreateKeyspace { name, quota_bytes: 0 };
-                    self.ask_catalogue_in(1, fault, command);
+                    self.propose_root_after(1, fault, command);
                 }
             }
             Fault::GroupDestroy => {
                 let mut groups: Vec<GroupId> = self.groups().split_off(1);
                 let lives = || self.slots.iter().filter_map(|slot| slot.live.as_ref());
                 let mut moving = groups.clone();
-                moving.retain(|group| lives().any(|live| live.moves_state(*group)));
+                moving.retain(|group| lives().any(|live| live.is_transferring_snapshot(*group)));
                 // Prefer groups whose snapshot is being transferred.
                 if !moving.is_empty() && self.chaos.roster.rng.chance(2, 3) {
                     groups = moving;
@@ -459,14 +459,14 @@ impl World {
                 if !groups.is_empty() {
                     let at = self.chaos.roster.rng.below(groups.len() as u64) as usize;
                     let group = groups[at];
-                    let delay = 1 + self.somebody_returns(group);
+                    let delay = 1 + self.maybe_crash_follower(group);
                     // Destroy the keyspace immediately, or delete it so that it is destroyed after
                     // the grace period.
                     let command = match self.chaos.roster.rng.chance(1, 2) {
                         true => RootCommand::DestroyKeyspace { group, only_in: None },
                         false => in_phase(group, Phase::Deleted),
                     };
-                    self.ask_catalogue_in(delay, fault, command);
+                    self.propose_root_after(delay, fault, command);
                 }
             }
             Fault::GroupSuspend => {
@@ -475,8 +475,8 @@ impl World {
                     let rng = &mut self.chaos.roster.rng;
                     let group = groups[rng.below(groups.len() as u64) as usize];
                     let away = rng.between(self.plan.tick_us, 8 * self.plan.election_us());
-                    self.ask_catalogue_in(1, fault, in_phase(group, Phase::Suspended));
-                    self.ask_catalogue_in(away, fault, in_phase(group, Phase::Serving));
+                    self.propose_root_after(1, fault, in_phase(group, Phase::Suspended));
+                    self.propose_root_after(away, fault, in_phase(group, Phase::Serving));
                 }
             }
             Fault::GroupHistory => {
@@ -484,8 +484,8 @@ impl World {
                 if !groups.is_empty() {
                     let rng = &mut self.chaos.roster.rng;
                     let group = groups[rng.below(groups.len() as u64) as usize];
-                    let limits = ages::some_limits(&self.plan, rng);
-                    self.ask_catalogue_in(1, fault, RootCommand::LimitKeyspace { group, limits });
+                    let limits = ages::draw_limits(&self.plan, rng);
+                    self.propose_root_after(1, fault, RootCommand::LimitKeyspace { group, limits });
                 }
             }
             Fault::RollingRestart => self.rolling_restart(),
@@ -497,7 +497,7 @@ impl World {
     /// Requests a joint configuration that the cluster does not leave automatically.
     pub(super) fn enter_joint(&mut self, draw: u64) {
         self.chaos.roster.rng = Prng::new(draw);
-        let Some(old) = self.some_member() else { return };
+        let Some(old) = self.random_member() else { return };
         let Some((peer_urls, unix_seconds, id)) = self.newcomer() else { return };
         let changes = vec![
             MembershipChange::Add { peer_urls, learner: false, unix_seconds },
@@ -506,10 +506,10 @@ impl World {
         let steps = vec![(ConfChangeKind::AddVoter, id), (ConfChangeKind::Remove, old)];
         let change = MembershipChange::Joint { changes, auto_leave: false };
         let conf = ConfChange { changes: steps, joint: true, ..ConfChange::default() };
-        self.ask_change(Fault::JointLoss, change, conf);
+        self.request_change(Fault::JointLoss, change, conf);
     }
 
-    pub(super) fn ask_one(
+    pub(super) fn request_single_change(
         &mut self,
         fault: Fault,
         draw: u64,
@@ -518,7 +518,7 @@ impl World {
         id: NodeId,
     ) {
         self.chaos.roster.rng = Prng::new(draw);
-        self.ask_change(fault, change, one(kind, id));
+        self.request_change(fault, change, one(kind, id));
     }
 
     pub(super) fn add_newcomer(&mut self, fault: Fault, draw: u64) {
@@ -527,7 +527,7 @@ impl World {
     }
 
     /// Picks a random member, preferring one that is gone.
-    fn some_member(&mut self) -> Option<NodeId> {
+    fn random_member(&mut self) -> Option<NodeId> {
         let ids: Vec<NodeId> = self.chaos.roster.root.members.keys().copied().collect();
         let draw = self.chaos.roster.rng.next_u64();
         let dead =
@@ -556,27 +556,27 @@ impl World {
         let Some((peer_urls, unix_seconds, id)) = self.newcomer() else { return };
         let kind = if learner { ConfChangeKind::AddLearner } else { ConfChangeKind::AddVoter };
         let change = MembershipChange::Add { peer_urls, learner, unix_seconds };
-        self.ask_change(fault, change, one(kind, id));
+        self.request_change(fault, change, one(kind, id));
     }
 
     fn promote(&mut self) {
         let learner = self.chaos.roster.root.members.values().find(|member| member.is_learner);
         if let Some(id) = learner.map(|member| member.id) {
             let change = MembershipChange::Promote { id };
-            self.ask_change(Fault::Promote, change, one(ConfChangeKind::AddVoter, id));
+            self.request_change(Fault::Promote, change, one(ConfChangeKind::AddVoter, id));
         }
     }
 
     /// Requests a joint change, which replaces one member or combines random changes.
     fn joint(&mut self, fault: Fault) {
         // Leave any current joint configuration first.
-        if self.judges.safety.confs.newest(GroupId::ROOT).is_joint() {
+        if self.checkers.safety.confs.newest(GroupId::ROOT).is_joint() {
             let change = MembershipChange::LeaveJoint;
-            return self.ask_change(fault, change, ConfChange::default());
+            return self.request_change(fault, change, ConfChange::default());
         }
         let (mut changes, mut steps) = (Vec::new(), Vec::new());
         let draw = self.chaos.roster.rng.next_u64();
-        let Some(old) = self.some_member() else { return };
+        let Some(old) = self.random_member() else { return };
         if fault == Fault::Replace || draw & 3 != 0 {
             let Some((peer_urls, unix_seconds, id)) = self.newcomer() else { return };
             changes.push(MembershipChange::Add { peer_urls, learner: false, unix_seconds });
@@ -599,23 +599,23 @@ impl World {
         let auto_leave = fault == Fault::Replace || draw & 8 != 0;
         let change = MembershipChange::Joint { changes, auto_leave };
         let conf = ConfChange { changes: steps, joint: true, auto_leave, ..ConfChange::default() };
-        self.ask_change(fault, change, conf);
+        self.request_change(fault, change, conf);
     }
 
     fn move_url(&mut self) {
-        if let Some(id) = self.some_member() {
+        if let Some(id) = self.random_member() {
             self.chaos.roster.urls += 1;
             let peer_urls = vec![format!("http://sim-{}:2380", self.chaos.roster.urls)];
             let change = MembershipChange::UpdatePeerUrls { id, peer_urls };
             let learner = self.chaos.roster.root.members[&id].is_learner;
             let kind = if learner { ConfChangeKind::AddLearner } else { ConfChangeKind::AddVoter };
-            self.ask_change(Fault::MoveUrl, change, one(kind, id));
+            self.request_change(Fault::MoveUrl, change, one(kind, id));
         }
     }
 
     /// In seeds with crashes, sometimes crashes a follower of the group, so that it needs a
     /// snapshot when it returns. Returns the approximate time until then, or 0.
-    fn somebody_returns(&mut self, group: GroupId) -> u64 {
+    fn maybe_crash_follower(&mut self, group: GroupId) -> u64 {
         let draw = self.chaos.roster.rng.next_u64();
         let others: Vec<usize> =
             self.up().into_iter().filter(|m| self.leader_of(group) != Some(*m)).collect();
@@ -630,7 +630,7 @@ impl World {
 
     /// Resumes all suspended keyspaces after the healing, and waits until each keyspace is serving
     /// or destroyed. The nemesis' last requests may have been lost, or may commit only now.
-    pub fn call_back(&mut self, bound_us: u64) -> Checked {
+    pub fn resume_keyspaces(&mut self, bound_us: u64) -> Checked {
         let fired = &self.report.faults.0;
         if ![Fault::GroupSuspend, Fault::GroupDestroy].iter().any(|fault| fired.contains_key(fault))
         {
@@ -648,13 +648,13 @@ impl World {
             }
             ensure!(self.now_us < end, "no-service", "keyspaces stay away: {away:?}");
             for (group, _) in away.into_iter().filter(|(_, phase)| *phase == Phase::Suspended) {
-                self.ask_catalogue_in(1, Fault::GroupSuspend, in_phase(group, Phase::Serving));
+                self.propose_root_after(1, Fault::GroupSuspend, in_phase(group, Phase::Serving));
             }
             self.run_until(self.now_us + self.plan.election_us())?;
         }
     }
 
-    pub(super) fn ask_catalogue_in(&mut self, delay: u64, fault: Fault, command: RootCommand) {
+    pub(super) fn propose_root_after(&mut self, delay: u64, fault: Fault, command: RootCommand) {
         let up = self.up();
         if up.is_empty() {
             return;
@@ -664,7 +664,7 @@ impl World {
         self.chaos.roster.tokens += 1;
         let token = Token(self.chaos.roster.tokens);
         self.note(|| format!("{m} asked: {command:?}"));
-        self.tell_after(delay, m, Action::ProposeRoot { token, command });
+        self.deliver_after(delay, m, Action::ProposeRoot { token, command });
     }
 
     /// Gracefully stops and restarts every member, one after the other.
@@ -673,7 +673,7 @@ impl World {
         let gap = self.plan.election_us() * 2;
         for (i, m) in self.up().into_iter().enumerate() {
             self.slots[m].rolling = true;
-            self.tell_after(1 + gap * i as u64, m, Action::Stop);
+            self.deliver_after(1 + gap * i as u64, m, Action::Stop);
         }
     }
 
@@ -684,7 +684,7 @@ impl World {
         self.report.faults.fired(Fault::RemovedReturns);
         self.note(|| format!("{m} was removed and returns"));
         self.slots[m].condition = Condition::Down;
-        self.plan_restart(m, self.now_us);
+        self.schedule_restart(m, self.now_us);
     }
 }
 
@@ -705,7 +705,7 @@ fn one(kind: ConfChangeKind, id: NodeId) -> ConfChange {
 }
 
 /// Returns whether a change may still commit after this error.
-fn is_unsure(error: &ApiError) -> bool {
+fn is_outcome_unknown(error: &ApiError) -> bool {
     matches!(
         error,
         ApiError::Timeout

@@ -117,7 +117,7 @@ pub struct Service {
 }
 
 impl World {
-    pub fn disturb(&mut self) -> Checked {
+    pub fn run_nemesis(&mut self) -> Checked {
         if !self.chaos.is_on {
             return Ok(());
         }
@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Carries out a delayed part of an act.
-    pub fn go_on(&mut self, act: Act) -> Checked {
+    pub fn continue_act(&mut self, act: Act) -> Checked {
         // Acts that only end a fault always run. No other act may disturb a `Phase`.
         let always = matches!(act, Act::Silence { .. } | Act::SpaceBack { .. });
         if self.chaos.is_on && self.service.phase.is_none() || always {
@@ -156,10 +156,10 @@ impl World {
             | Act::ForeignPeer { member, .. }
             | Act::Wipe { member }
             | Act::Damage { member, .. }
-                if !self.is_whole_member(member) => {}
-            Act::OtherMemberDir { of, .. } if !self.is_whole_member(of) => {}
+                if !self.is_full_member(member) => {}
+            Act::OtherMemberDir { of, .. } if !self.is_full_member(of) => {}
             // The restored cluster is compared with the initial members and groups.
-            Act::Restored { .. } if !self.is_as_founded() => {}
+            Act::Restored { .. } if !self.has_initial_membership() => {}
             Act::Heal => self.net.heal(),
             Act::Partition { side } => self.partition(side),
             Act::OneWay { from, to } => self.cut_one_way(from, to),
@@ -186,7 +186,7 @@ impl World {
             Act::NoSpace { member, slack, for_us } => self.fill_disk(member, slack, for_us),
             Act::SpaceBack { member } => self.empty_disk(member),
             Act::LookAtDisk { member, fault, draw, wait_us } => {
-                self.look_at_disk(member, fault, draw, wait_us);
+                self.schedule_damage(member, fault, draw, wait_us);
             }
             Act::Damage { member, fault, draw } => self.damage(member, fault, draw),
             Act::LeaderStall { for_us } => self.leader_stall(for_us),
@@ -213,11 +213,11 @@ impl World {
             Act::MidStream { member, for_us } => {
                 return self.switch_in_mid_stream(member, for_us);
             }
-            Act::OldId { member } => return self.old_client_id(member),
+            Act::OldId { member } => return self.check_wrong_identities(member),
             Act::OtherClusterDir { member } => return self.other_clusters_directory(member),
             Act::OtherMemberDir { member, of } => return self.other_members_directory(member, of),
             Act::OlderStore { member } => return self.older_store(member),
-            Act::Restored { survivor, draw } => return self.restore_beside(survivor, draw),
+            Act::Restored { survivor, draw } => return self.restore_in_lab(survivor, draw),
             Act::Waves { first, down_us } => self.quorum_waves(first, down_us),
             Act::JointLoss { draw, tries, down_us } => {
                 self.quorum_loss_in_joint(draw, tries, down_us)
@@ -232,8 +232,8 @@ impl World {
     pub fn leader_of(&self, group: GroupId) -> Option<usize> {
         let leads = |m: &usize| {
             let live = self.slots[*m].live.as_ref()?;
-            let said = live.said(group)?;
-            (said.is_leader && !self.slots[*m].wiped).then_some((said.term, *m))
+            let raft_state = live.raft_state(group)?;
+            (raft_state.is_leader && !self.slots[*m].wiped).then_some((raft_state.term, *m))
         };
         (0..self.slots.len()).filter_map(|m| leads(&m)).max().map(|(_, m)| m)
     }

@@ -20,7 +20,7 @@ use quorate::types::{GroupId, RootCommand};
 const MOVES_MAX: u64 = 8;
 
 impl World {
-    pub(super) fn move_something(&mut self, draw: u64) {
+    pub(super) fn change_placement(&mut self, draw: u64) {
         let mut rng = Prng::new(draw);
         let root = self.chaos.roster.root.clone();
         let voters: Vec<_> = root.staying().into_iter().collect();
@@ -44,13 +44,13 @@ impl World {
                 PlaceCommand::Want { group, copies: some.len() as u64, pins: some }
             }
         };
-        self.ask_catalogue_in(1, Fault::GroupMove, RootCommand::Place(command));
+        self.propose_root_after(1, Fault::GroupMove, RootCommand::Place(command));
     }
 
     /// Creates the first placed keyspace before the faults begin.
     pub fn place_first(&mut self) {
         let command = RootCommand::Place(creation(0, 3));
-        self.ask_catalogue_in(2 * self.plan.election_us(), Fault::GroupMove, command);
+        self.propose_root_after(2 * self.plan.election_us(), Fault::GroupMove, command);
     }
 
     /// Returns the member to which the API on member `m` would forward a call for `group`.
@@ -72,7 +72,7 @@ impl World {
 
     pub fn check_holders(&self) -> Checked {
         for (group, it) in self.chaos.roster.root.catalogue.placements() {
-            let conf = self.judges.safety.confs.newest(group);
+            let conf = self.checkers.safety.confs.newest(group);
             ensure!(
                 conf.members().iter().all(|id| it.holders.contains(id))
                     && !is_spoilt("copy-dropped"),
@@ -84,7 +84,7 @@ impl World {
     }
 
     /// Waits until all keyspaces are placed correctly and the placement is stable.
-    pub fn moves_end(&mut self) -> Checked {
+    pub fn wait_for_placement(&mut self) -> Checked {
         let end = self.now_us + MOVES_MAX * (self.bound_with_backlog_us() / 2 + self.fetch_us());
         while self.plan.on(Fault::GroupMove) && self.now_us < end {
             let before = self.chaos.roster.root.clone();
@@ -105,10 +105,10 @@ impl World {
         let live = |id| self.slots[self.index_of(CLUSTER, id)?].live.as_ref();
         let mut fit = root.staying();
         fit.retain(|id| live(*id).is_some() && !root.catalogue.is_drained(*id));
-        let conf = self.judges.safety.confs.newest(group);
+        let conf = self.checkers.safety.confs.newest(group);
         let has_forgotten = |id| {
             live(id)
-                .is_none_or(|live| !live.has_state(group) && !self.judges.safety.has_log(id, group))
+                .is_none_or(|live| !live.has_state(group) && !self.checkers.safety.has_log(id, group))
         };
         !it.is_moving()
             && conf.voters.iter().eq(&it.homes)
@@ -122,17 +122,17 @@ impl World {
 
     /// Cuts the power of a member that holds replicas, and restarts it only after other members
     /// have rebuilt them.
-    pub fn holder_dies(&mut self) -> Checked {
+    pub fn crash_replica_holder(&mut self) -> Checked {
         let catalogue = &self.chaos.roster.root.catalogue;
         let mut holders = catalogue.placements().flat_map(|(_, it)| &it.homes);
-        let dies = holders.find(|id| self.bears(&[**id].into())).copied();
+        let dies = holders.find(|id| self.has_quorum_without(&[**id].into())).copied();
         drop(holders);
         let Some(m) = dies.and_then(|id| self.index_of(CLUSTER, id)) else { return Ok(()) };
         self.note(|| format!("{m} dies with its copies"));
         self.power_off(m);
-        self.moves_end()?;
-        self.plan_restart(m, self.now_us + 1);
-        self.moves_end()
+        self.wait_for_placement()?;
+        self.schedule_restart(m, self.now_us + 1);
+        self.wait_for_placement()
     }
 }
 

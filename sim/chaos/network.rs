@@ -14,7 +14,7 @@ impl World {
     }
 
     pub(super) fn isolate_leader(&mut self) {
-        let group = self.some_group();
+        let group = self.random_group();
         if let Some(leader) = self.leader_of(group) {
             self.cut_where(Fault::IsolateLeader, |a, b| a == leader || b == leader);
         }

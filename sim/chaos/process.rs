@@ -8,7 +8,7 @@ use quorate::types::GroupId;
 
 impl World {
     pub(super) fn transfer_to(&mut self, to: usize) {
-        let group = self.some_group();
+        let group = self.random_group();
         if let Some(leader) = self.leader_of(group)
             && leader != to
         {
@@ -21,10 +21,10 @@ impl World {
         self.note(|| format!("{leader} asked to hand group {group} over to {to}"));
         self.chaos.transfer = Some((group, to));
         let to = self.slots[to].node;
-        self.tell_after(1, leader, Action::Transfer { group, token: Token(0), to });
+        self.deliver_after(1, leader, Action::Transfer { group, token: Token(0), to });
     }
 
-    pub fn plan_restart(&mut self, m: usize, at_us: u64) {
+    pub fn schedule_restart(&mut self, m: usize, at_us: u64) {
         let slot = &mut self.slots[m];
         slot.restart_at_us = at_us;
         if !slot.restart_due {
@@ -40,7 +40,7 @@ impl World {
         self.report.faults.fired(fault);
         self.report.faults.mattered(fault);
         self.power_off(m);
-        self.plan_restart(m, self.now_us + down_us);
+        self.schedule_restart(m, self.now_us + down_us);
         self.note(|| format!("{m} crashes"));
     }
 
@@ -103,7 +103,7 @@ impl World {
         }
         let not_before_us = slot.restart_at_us.max(self.chaos.frozen_until_us);
         if not_before_us > self.now_us {
-            self.plan_restart(m, not_before_us);
+            self.schedule_restart(m, not_before_us);
             return Ok(());
         }
         self.chaos.foreign.remove(&m);

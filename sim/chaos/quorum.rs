@@ -13,13 +13,13 @@ use std::collections::BTreeSet;
 impl World {
     pub(super) fn quorum_edge(&mut self, down_us: u64) {
         let confs = self.active_confs();
-        let mut down = self.lost_for_ever();
+        let mut down = self.lost_voters();
         if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
             return;
         }
         // Take down as many members as every active configuration tolerates, including pending
         // ones.
-        for node in self.in_some_order() {
+        for node in self.voters_from_random_start() {
             down.insert(node);
             if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
                 down.remove(&node);
@@ -29,16 +29,16 @@ impl World {
         let hands_over = self.chaos.details.chance(1, 2);
         self.begin_phase(Phase::Edge, &down, down_us);
         if hands_over {
-            self.hand_over_to_lost(&down);
+            self.transfer_to_lost(&down);
         }
     }
 
     /// Asks every remaining leader to transfer leadership to a lost member. The quorum must
     /// continue to serve.
-    pub fn hand_over_to_lost(&mut self, lost: &BTreeSet<NodeId>) {
+    pub fn transfer_to_lost(&mut self, lost: &BTreeSet<NodeId>) {
         for group in self.groups() {
             let Some(leader) = self.leader_of(group) else { continue };
-            let conf = self.judges.safety.confs.newest(group);
+            let conf = self.checkers.safety.confs.newest(group);
             let to = lost.iter().find(|id| conf.voters.contains(*id));
             let to = to.and_then(|id| self.index_of(CLUSTER, *id));
             if let Some(to) = to.filter(|_| !lost.contains(&self.slots[leader].node)) {
@@ -54,9 +54,9 @@ impl World {
 
     pub(super) fn quorum_loss(&mut self, down_us: u64) {
         let confs = self.active_confs();
-        let mut down = self.lost_for_ever();
+        let mut down = self.lost_voters();
         // Take down members until no active configuration has a quorum.
-        for node in self.in_some_order() {
+        for node in self.voters_from_random_start() {
             let decides = |conf: &&ConfState| is_quorum(conf, |id| !down.contains(&id));
             if confs.iter().filter(decides).any(|conf| votes(conf, node)) {
                 down.insert(node);
@@ -64,7 +64,7 @@ impl World {
         }
         self.report.faults.fired(Fault::QuorumLoss);
         self.begin_phase(Phase::Loss, &down, down_us);
-        self.judges.history.quorum_lost(self.now_us);
+        self.checkers.history.quorum_lost(self.now_us);
     }
 
     /// Crashes all members one after the other, each for `down_us`, so that first a few are down,
@@ -88,23 +88,23 @@ impl World {
 
     /// Returns the voters that cannot be counted on: those that are gone, wiped or damaged, or
     /// still lack their groups' state.
-    pub fn lost_for_ever(&self) -> BTreeSet<NodeId> {
+    pub fn lost_voters(&self) -> BTreeSet<NodeId> {
         let confs = self.active_confs();
         let voters = confs.iter().flat_map(|c| c.voters.iter().chain(&c.voters_outgoing));
         let able = |id: &NodeId| {
-            let slot = self.slots.iter().find(|s| s.node == *id && s.birth.cluster == CLUSTER);
+            let slot = self.slots.iter().find(|s| s.node == *id && s.setup.cluster == CLUSTER);
             slot.is_some_and(|s| !s.wiped && !s.is_gone() && s.settled && s.damaged.is_none())
         };
         voters.copied().filter(|id| !able(id)).collect()
     }
 
     /// Returns whether every active configuration has a quorum without the members in `down`.
-    pub fn bears(&self, down: &BTreeSet<NodeId>) -> bool {
+    pub fn has_quorum_without(&self, down: &BTreeSet<NodeId>) -> bool {
         self.active_confs().iter().all(|conf| is_quorum(conf, |id| !down.contains(&id)))
     }
 
     /// Returns all voters, starting at a random one.
-    fn in_some_order(&mut self) -> Vec<NodeId> {
+    fn voters_from_random_start(&mut self) -> Vec<NodeId> {
         let confs = self.active_confs();
         let mut nodes: Vec<NodeId> = self.slots.iter().map(|s| s.node).collect();
         let first = self.chaos.details.below(nodes.len() as u64) as usize;
@@ -117,7 +117,7 @@ impl World {
     pub(super) fn begin_phase(&mut self, phase: Phase, down: &BTreeSet<NodeId>, down_us: u64) {
         self.net.set_calm(true);
         self.service.phase = Some(phase);
-        self.steady();
+        self.clear_member_faults();
         let for_us = self.phase_us(phase, down_us);
         for m in 0..self.slots.len() {
             if self.slots[m].wiped || self.slots[m].is_gone() {
@@ -129,7 +129,7 @@ impl World {
                 self.report.faults.mattered(fault);
                 self.power_off(m);
                 // The member stays down until the phase is over.
-                self.plan_restart(m, self.now_us + for_us + 1);
+                self.schedule_restart(m, self.now_us + for_us + 1);
             } else if self.slots[m].live.is_none() {
                 let at = self.now_us;
                 self.slots[m].restart_at_us = at;
@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Clears every process and disk fault that would keep a healthy member from serving.
-    pub fn steady(&mut self) {
+    pub fn clear_member_faults(&mut self) {
         let now = self.now_us;
         self.chaos.frozen_until_us = self.chaos.frozen_until_us.min(now);
         for slot in &mut self.slots {
@@ -192,12 +192,12 @@ impl World {
         let acks = self.service.acks.clone();
         self.note(|| format!("phase {phase:?} ends, answered {acks:?}"));
         if phase == Phase::Loss {
-            self.judges.history.quorum_back();
+            self.checkers.history.quorum_back();
             if self.chaos.is_on {
                 self.service.phase = Some(Phase::Resume);
                 for m in 0..self.slots.len() {
                     if self.slots[m].condition == Condition::Down {
-                        self.plan_restart(m, self.now_us);
+                        self.schedule_restart(m, self.now_us);
                     }
                 }
                 self.start_phase_clock(self.phase_us(Phase::Resume, 0));

@@ -20,7 +20,7 @@ impl World {
     pub(super) fn quorum_loss_in_joint(&mut self, draw: u64, tries: u64, down_us: u64) {
         let again =
             Act::JointLoss { draw: draw.rotate_left(7), tries: tries.saturating_sub(1), down_us };
-        let conf = self.judges.safety.confs.newest(GroupId::ROOT).clone();
+        let conf = self.checkers.safety.confs.newest(GroupId::ROOT).clone();
         if !conf.is_joint() || conf.auto_leave {
             if tries > 0 {
                 if !conf.is_joint() && self.is_membership_quiet() {
@@ -30,8 +30,8 @@ impl World {
             }
             return;
         }
-        let lost = self.lost_for_ever();
-        if !self.acts_on(&conf) || !self.is_membership_quiet() || !self.bears(&lost) {
+        let lost = self.lost_voters();
+        if !self.all_have_applied(&conf) || !self.is_membership_quiet() || !self.has_quorum_without(&lost) {
             if tries > 0 {
                 self.after(self.plan.tick_us * 2, Event::Act { act: again });
             }
@@ -62,19 +62,19 @@ impl World {
         // Non-root groups have their own configurations, and may keep a quorum.
         let decides = |conf: &ConfState| is_quorum(conf, |id| !down.contains(&id));
         let groups = self.groups();
-        let (root, further) = groups.split_first().expect("group 1 is always there");
+        let (root, non_root) = groups.split_first().expect("the root group always exists");
         let mut silent: BTreeSet<GroupId> = BTreeSet::from([*root]);
         let wanted = self.chaos.roster.wanted();
-        silent.extend(further.iter().filter(|group| {
-            !decides(&wanted) && !self.judges.safety.confs.active(**group).iter().any(decides)
+        silent.extend(non_root.iter().filter(|group| {
+            !decides(&wanted) && !self.checkers.safety.confs.active(**group).iter().any(decides)
         }));
         self.note(|| format!("{down:?} go down while group 1 is joint: {conf:?}"));
         self.begin_phase(Phase::Loss, &down, down_us);
-        self.judges.history.quorum_lost_in(self.now_us, silent);
+        self.checkers.history.quorum_lost_in(self.now_us, silent);
     }
 
     /// Returns whether every voter has applied `conf` and no other change is pending.
-    fn acts_on(&self, conf: &ConfState) -> bool {
+    fn all_have_applied(&self, conf: &ConfState) -> bool {
         let there = |id: &NodeId| {
             self.index_of(CLUSTER, *id).is_some_and(|m| {
                 let slot = &self.slots[m];
@@ -82,17 +82,17 @@ impl World {
                     || slot
                         .live
                         .as_ref()
-                        .and_then(|live| live.said(GroupId::ROOT))
-                        .is_some_and(|said| said.conf == *conf)
+                        .and_then(|live| live.raft_state(GroupId::ROOT))
+                        .is_some_and(|raft_state| raft_state.conf == *conf)
             })
         };
-        self.judges.safety.confs.is_settled(GroupId::ROOT)
+        self.checkers.safety.confs.is_settled(GroupId::ROOT)
             && conf.voters.iter().chain(&conf.voters_outgoing).all(there)
     }
 
     /// Sometimes crashes or isolates a leader that has just appended a configuration change, before
     /// the change's outcome is known.
-    pub fn change_is_proposed(&mut self, m: usize, group: GroupId, at: (LogIndex, Term)) {
+    pub fn on_change_proposed(&mut self, m: usize, group: GroupId, at: (LogIndex, Term)) {
         if !self.plan.on(Fault::LostInChange) || !self.chaos.is_on || self.service.phase.is_some() {
             return;
         }
@@ -121,7 +121,7 @@ impl World {
         let root = &self.chaos.roster.root;
         let is_lost = |m: &usize| {
             let slot = &self.slots[*m];
-            slot.birth.cluster == CLUSTER && slot.is_gone() && root.members.contains_key(&slot.node)
+            slot.setup.cluster == CLUSTER && slot.is_gone() && root.members.contains_key(&slot.node)
         };
         let lost = (0..self.slots.len()).find(is_lost).map(|m| self.slots[m].node);
         let fewer = root.members.len() < self.plan.members;
@@ -129,7 +129,7 @@ impl World {
             match lost {
                 Some(id) => {
                     let change = MembershipChange::Remove { id };
-                    self.ask_one(Fault::Remedy, draw, change, ConfChangeKind::Remove, id);
+                    self.request_single_change(Fault::Remedy, draw, change, ConfChangeKind::Remove, id);
                 }
                 None if fewer => self.add_newcomer(Fault::Remedy, draw),
                 None => return,

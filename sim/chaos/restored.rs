@@ -9,7 +9,7 @@
 
 use crate::faults::Fault;
 use crate::lab::Lab;
-use crate::member::{Birth, Origin, STORE};
+use crate::member::{MemberSetup, Origin, STORE};
 use crate::plan::{Plan, everything};
 use crate::rules::is_spoilt;
 use crate::safety::{Checked, broken, ensure};
@@ -50,7 +50,7 @@ enum From {
 }
 
 impl World {
-    pub(super) fn restore_beside(&mut self, survivor: usize, draw: u64) -> Checked {
+    pub(super) fn restore_in_lab(&mut self, survivor: usize, draw: u64) -> Checked {
         let slot = &self.slots[survivor];
         let unfit = slot.wiped || slot.damaged.is_some() || slot.disk.is_off();
         if unfit || slot.process == 0 {
@@ -67,39 +67,39 @@ impl World {
         };
         let n = self.plan.members;
         let urls: Vec<Vec<String>> =
-            self.slots[..n].iter().map(|s| s.birth.peer_urls.clone()).collect();
+            self.slots[..n].iter().map(|s| s.setup.peer_urls.clone()).collect();
         let members: Vec<(NodeId, Vec<String>)> =
             urls.iter().map(|urls| (member_id(urls, "restored", None), urls.clone())).collect();
         let cluster = cluster_id(members.iter().map(|member| member.0));
         let mut lab = Lab::new(&self.plan);
-        let mut births = Vec::new();
+        let mut setups = Vec::new();
         let mut disks = Vec::new();
         let mut ends: Vec<(GroupId, i64)> = Vec::new();
         for (node, peer_urls) in &members {
             let disk = MemDisk::new(draws.next_u64());
             let incarnation = Incarnation(draws.next_u64() | 1);
-            let birth = Birth {
+            let setup = MemberSetup {
                 binary: Default::default(),
                 cluster,
                 node: *node,
                 peer_urls: peer_urls.clone(),
                 origin: Origin::New { members: members.clone() },
             };
-            let config = restore_config(&self.plan, &birth, incarnation);
-            match restore_somehow(&disk, &|| opened(&source.0, source.1), &config, &mut draws) {
+            let config = restore_config(&self.plan, &setup, incarnation);
+            match restore_maybe_crashing(&disk, &|| opened(&source.0, source.1), &config, &mut draws) {
                 Ok(Some(end)) => ends = end,
                 Ok(None) => {}
                 Err(error) => return broken!("restore", format!("{from:?}: {error}")),
             }
             let process = self.processes + 1;
-            if let Err(error) = lab.start(&self.plan, &birth, incarnation, &disk, process) {
+            if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
                 return broken!("restore", format!("a restored member does not start: {error}"));
             }
-            births.push((birth, incarnation));
+            setups.push((setup, incarnation));
             disks.push(disk);
         }
         let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
-        self.holds_what_was_committed(&lab, &groups, &ends, from)?;
+        self.check_restored_content(&lab, &groups, &ends, from)?;
         let mut awaited = groups.clone();
         if is_spoilt("restore-no-service") {
             // A group that does not exist never gets a leader.
@@ -124,12 +124,12 @@ impl World {
             );
         }
         self.report.trace.word(lab.live(0).fingerprint());
-        self.keep_apart(&lab)?;
-        self.replicas_that_differ(&mut lab, &births, &disks)?;
-        for (birth, incarnation) in &births {
+        self.check_clusters_refuse(&lab)?;
+        self.check_diverged_replicas(&mut lab, &setups, &disks)?;
+        for (setup, incarnation) in &setups {
             let process = self.processes + 1;
             let booted =
-                crate::member::Live::boot(&self.plan, birth, *incarnation, &lost.fork(), process);
+                crate::member::Live::boot(&self.plan, setup, *incarnation, &lost.fork(), process);
             ensure!(
                 matches!(booted, Err(BootError::OtherCluster { .. })),
                 "other-cluster-dir",
@@ -152,7 +152,7 @@ impl World {
         match from {
             From::Store => Ok(Some((lost.clone(), STORE))),
             From::Directory => {
-                let backup = snapshot(&self.plan, &slot.birth, slot.incarnation, lost)?;
+                let backup = snapshot(&self.plan, &slot.setup, slot.incarnation, lost)?;
                 Ok(Some((backup, SNAPSHOT)))
             }
             From::LiveCopy => {
@@ -185,7 +185,7 @@ impl World {
 
     /// Checks that each restored member has exactly the data that was committed at its last
     /// revision.
-    fn holds_what_was_committed(
+    fn check_restored_content(
         &self,
         lab: &Lab,
         groups: &[GroupId],
@@ -195,7 +195,7 @@ impl World {
         let everything = everything();
         for m in 0..lab.len() {
             for &group in groups {
-                let model = self.judges.history.model(group);
+                let model = self.checkers.history.model(group);
                 let found = match lab.live(m).contents(group, &everything) {
                     Ok(found) => found,
                     Err(error) => return broken!("restore", format!("a first read: {error}")),
@@ -236,7 +236,7 @@ impl World {
     }
 
     /// Checks that the old members and the restored members refuse each other.
-    fn keep_apart(&mut self, lab: &Lab) -> Checked {
+    fn check_clusters_refuse(&mut self, lab: &Lab) -> Checked {
         for m in 0..self.slots.len() {
             let Some(old) = self.slots[m].live.as_ref() else { continue };
             for n in 0..lab.len() {
@@ -255,11 +255,11 @@ impl World {
 /// Returns a disk with a snapshot of a data directory, including the committed entries in its WAL.
 fn snapshot(
     plan: &Plan,
-    birth: &Birth,
+    setup: &MemberSetup,
     incarnation: Incarnation,
     directory: &MemDisk,
 ) -> Result<MemDisk, String> {
-    let core = CoreConfig::new(birth.cluster, birth.node, incarnation, 1);
+    let core = CoreConfig::new(setup.cluster, setup.node, incarnation, 1);
     let mut config = BootConfig::new("/data", core, Founding::Never);
     config.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
     config.chunk_bytes = plan.snapshot_chunk_bytes;
@@ -280,18 +280,18 @@ pub(super) fn save(applier: &Applier) -> Result<MemDisk, StorageError> {
 /// Returns the restore configuration for an initial member.
 pub(super) fn restore_config(
     plan: &Plan,
-    birth: &Birth,
+    setup: &MemberSetup,
     incarnation: Incarnation,
 ) -> RestoreConfig {
-    let Origin::New { members } = &birth.origin else { unreachable!("it is a first member") };
+    let Origin::New { members } = &setup.origin else { unreachable!("only initial members are restored") };
     let row = |(id, peer_urls): &(NodeId, Vec<String>)| Member {
         id: *id,
         peer_urls: peer_urls.clone(),
         ..Member::default()
     };
     let rows = members.iter().map(row).collect();
-    let mut config = RestoreConfig::new("/data", rows, birth.node, incarnation);
-    config.cluster = birth.cluster;
+    let mut config = RestoreConfig::new("/data", rows, setup.node, incarnation);
+    config.cluster = setup.cluster;
     config.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
     config
 }
@@ -308,7 +308,7 @@ pub(super) fn opened(disk: &MemDisk, path: &str) -> Result<Box<dyn RestoreSource
 /// Restores into `disk`, and returns each group's revision. In half of the cases the power fails
 /// midway and the operator retries. Returns `None` if the first attempt had completed before the
 /// power failed.
-pub(super) fn restore_somehow(
+pub(super) fn restore_maybe_crashing(
     disk: &MemDisk,
     source: Open<'_>,
     config: &RestoreConfig,

@@ -11,11 +11,11 @@ use quorate::node::Action;
 use quorate::types::prng::Prng;
 
 impl World {
-    fn tell_peer_down(&mut self, m: usize, peer: usize) {
+    fn notify_peer_down(&mut self, m: usize, peer: usize) {
         if self.slots[m].live.is_some() {
             let delay = self.decisions.noise.between(1, 500);
             self.net.notices_break(m, peer, self.now_us + delay);
-            self.tell_after(delay, m, Action::PeerDown { peer: self.slots[peer].node });
+            self.deliver_after(delay, m, Action::PeerDown { peer: self.slots[peer].node });
         }
     }
 
@@ -25,7 +25,7 @@ impl World {
         self.report.faults.fired(Fault::Reset);
         for (from, to) in [(a, b), (b, a)] {
             if self.net.reset(from, to, Fault::Reset) {
-                self.tell_peer_down(from, to);
+                self.notify_peer_down(from, to);
             }
         }
     }
@@ -34,7 +34,7 @@ impl World {
     pub(super) fn close_one_side(&mut self, from: usize, to: usize) {
         self.report.faults.fired(Fault::OneSideClosed);
         if self.net.reset(from, to, Fault::OneSideClosed) {
-            self.tell_peer_down(from, to);
+            self.notify_peer_down(from, to);
         }
     }
 
@@ -55,12 +55,12 @@ impl World {
     pub(super) fn deafen(&mut self, member: usize, for_us: u64) {
         if self.slots[member].live.is_some() {
             self.report.faults.fired(Fault::DeafPeer);
-            self.take_nothing(member, for_us, Fault::DeafPeer);
+            self.stop_reading(member, for_us, Fault::DeafPeer);
         }
     }
 
     /// Stops `member` from reading for `for_us`. Its peers close their streams after `SILENCE_US`.
-    pub(super) fn take_nothing(&mut self, member: usize, for_us: u64, why: Fault) {
+    pub(super) fn stop_reading(&mut self, member: usize, for_us: u64, why: Fault) {
         let until_us = self.now_us + for_us;
         let process = self.slots[member].process;
         self.net.deafen(self.now_us, member, process, until_us, why);
@@ -78,7 +78,7 @@ impl World {
         }
         for other in (0..self.slots.len()).filter(|o| *o != member) {
             if self.net.reset(other, member, why) {
-                self.tell_peer_down(other, member);
+                self.notify_peer_down(other, member);
             }
         }
     }

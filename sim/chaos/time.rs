@@ -19,13 +19,13 @@ impl World {
             return;
         }
         self.report.faults.fired(fault);
-        self.stand_still(member, for_us, fault);
+        self.pause_process(member, for_us, fault);
         if for_us > SILENCE_US {
-            self.take_nothing(member, for_us, fault);
+            self.stop_reading(member, for_us, fault);
         }
     }
 
-    fn stand_still(&mut self, member: usize, for_us: u64, fault: Fault) {
+    fn pause_process(&mut self, member: usize, for_us: u64, fault: Fault) {
         let until_us = self.now_us + for_us;
         if self.plan.on(Fault::ClockStop) {
             self.report.faults.fired(Fault::ClockStop);
@@ -47,7 +47,7 @@ impl World {
             if self.chaos.frozen_in_all_us < 3_600 * SECOND { for_us } else { for_us.min(SECOND) };
         self.chaos.frozen_in_all_us += for_us;
         for member in self.up() {
-            self.stand_still(member, for_us, Fault::FreezeAll);
+            self.pause_process(member, for_us, Fault::FreezeAll);
         }
         self.chaos.frozen_until_us = self.now_us + for_us;
         self.chaos.frozen_us += for_us;
@@ -61,12 +61,12 @@ impl World {
     /// Stalls the WAL of one leader. Its core waits for the sync, so it neither ticks nor responds,
     /// and the other members must take over.
     pub(super) fn leader_stall(&mut self, for_us: u64) {
-        let group = self.some_group();
+        let group = self.random_group();
         let Some(leader) = self.leader_of(group) else { return };
-        let gone = self.lost_for_ever();
+        let gone = self.lost_voters();
         let mut away = gone.clone();
         away.insert(self.slots[leader].node);
-        if !self.bears(&away) {
+        if !self.has_quorum_without(&away) {
             return;
         }
         self.report.faults.fired(Fault::LeaderStall);
@@ -80,7 +80,7 @@ impl World {
     pub fn stall_log(&mut self, m: usize, enters_term: bool) {
         let one_in = [20, 200, 1_000][self.plan.stream("log-stalls").below(3) as usize];
         if let Some(for_us) =
-            self.takes_long(m, Fault::LogStall, if enters_term { 5 } else { one_in })
+            self.draw_stall(m, Fault::LogStall, if enters_term { 5 } else { one_in })
         {
             self.note(|| format!("{m}: the sync of its log takes {for_us} us, its core goes on"));
             self.slots[m].log_stalled_until_us = self.now_us + for_us;
@@ -91,14 +91,14 @@ impl World {
     /// keeps receiving, acknowledging and leading while its state does not advance.
     pub fn stall_apply(&mut self, m: usize) {
         let one_in = [50, 500, 3_000][self.plan.stream("apply-stalls").below(3) as usize];
-        if let Some(for_us) = self.takes_long(m, Fault::ApplyStall, one_in) {
+        if let Some(for_us) = self.draw_stall(m, Fault::ApplyStall, one_in) {
             self.note(|| format!("{m}: applies nothing for {for_us} us, its core goes on"));
             self.slots[m].apply_stalled_until_us = self.now_us + for_us;
         }
     }
 
     /// Draws whether the job that starts now stalls, and for how many microseconds.
-    fn takes_long(&mut self, m: usize, fault: Fault, one_in: u64) -> Option<u64> {
+    fn draw_stall(&mut self, m: usize, fault: Fault, one_in: u64) -> Option<u64> {
         if !self.plan.on(fault) || !self.chaos.is_on || self.service.phase.is_some() {
             return None;
         }

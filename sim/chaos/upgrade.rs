@@ -1,4 +1,5 @@
-//! Mixed releases: an operator upgrades members, rolls them back and finalizes, in any order and during any other fault.
+//! Mixed releases: an operator upgrades members, rolls them back and finalizes, in any order and
+//! during any other fault.
 //!
 //! The previous release is this code with `UpgradeConfig::supported` lowered. What the real binary could not do is
 //! checked from outside: it refuses a newer store format, drops unknown peer messages, and must never apply an entry
@@ -69,11 +70,11 @@ fn required_versions(disk: &MemDisk) -> Vec<ClusterVersion> {
 impl World {
     pub fn start_upgrades(&mut self) {
         if self.plan.on(Fault::Upgrade) {
-            self.plan_upgrade_step();
+            self.schedule_upgrade_step();
         }
     }
 
-    fn plan_upgrade_step(&mut self) {
+    fn schedule_upgrade_step(&mut self) {
         let gap_max_us = (self.plan.chaos_us / 10).max(self.plan.tick_us);
         let gap_us = self.chaos.upgrades.rng.between(1, gap_max_us);
         self.after(gap_us, Event::Upgrade { refused: None });
@@ -92,7 +93,7 @@ impl World {
         if !self.chaos.is_on {
             return Ok(());
         }
-        self.plan_upgrade_step();
+        self.schedule_upgrade_step();
         if self.service.phase.is_some() || self.chaos.frozen_until_us > self.now_us {
             return Ok(());
         }
@@ -127,14 +128,14 @@ impl World {
     /// Installs a release for the member's next start.
     fn install(&mut self, m: usize, supported: ClusterVersion) {
         self.note(|| format!("{m} gets the binary of version {supported}"));
-        self.slots[m].birth.binary.supported = supported;
+        self.slots[m].setup.binary.supported = supported;
         if supported == NEW {
             self.chaos.upgrades.first_upgraded_us.entry(m).or_insert(self.now_us);
         }
     }
 
     fn swap_binary(&mut self, m: usize, supported: ClusterVersion, down_us: u64) {
-        if self.is_whole_member(m) && self.slots[m].damaged.is_none() {
+        if self.is_full_member(m) && self.slots[m].damaged.is_none() {
             self.install(m, supported);
             if down_us.is_multiple_of(2) {
                 return self.crash(m, down_us, Fault::Upgrade);
@@ -147,10 +148,10 @@ impl World {
     fn ask_to_finalize(&mut self, m: usize) -> Checked {
         if self.runs(m) == Some(NEW) {
             // The transport keeps all peers connected; here a connection is made only for a message.
-            self.dial_everybody(m)?;
+            self.dial_all(m)?;
             self.note(|| format!("{m} is asked to finalize the upgrade"));
             self.chaos.upgrades.is_asked = true;
-            self.tell_after(1, m, Action::FinalizeUpgrade { token: Token(0) });
+            self.deliver_after(1, m, Action::FinalizeUpgrade { token: Token(0) });
         }
         Ok(())
     }
@@ -159,7 +160,7 @@ impl World {
     /// would stop.
     fn forward_garbage(&mut self, from: usize, draw: u64) {
         let Some(to) = self.leader_of(GroupId::ROOT).filter(|to| *to != from) else { return };
-        if !self.is_whole_member(from) || !self.net.open(from, to) {
+        if !self.is_full_member(from) || !self.net.open(from, to) {
             return;
         }
         let mut data = vec![1; 10];
@@ -170,14 +171,14 @@ impl World {
         let (group, term) = (GroupId::ROOT, Term::ZERO);
         let message = Message { group, from, to: self.slots[to].node, term, body };
         let message = NodeMessage::Raft(vec![message]);
-        self.tell_after(1, to, Action::Frame { from, incarnation, message });
+        self.deliver_after(1, to, Action::Frame { from, incarnation, message });
     }
 
     /// Runs before each start. If the old binary would refuse a directory that is prepared for the
     /// new version, the operator installs the new binary again.
     pub fn check_binary(&mut self, m: usize) -> Checked {
         let slot = &self.slots[m];
-        if slot.birth.binary.supported == NEW {
+        if slot.setup.binary.supported == NEW {
             return Ok(());
         }
         // Inspect what the next process would read. After a kill, that includes unsynced writes.
@@ -262,7 +263,7 @@ impl World {
     /// Checks that member `m` was allowed to prepare for the new version, after which it cannot be
     /// rolled back.
     pub fn check_prepared(&mut self, m: usize) -> Checked {
-        let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].birth.binary);
+        let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
         let is_final = self.chaos.roster.root.version == NEW;
         // An initial member that has logged nothing treats its cluster as new, and prepares at
         // startup.

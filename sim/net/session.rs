@@ -14,7 +14,7 @@ pub const SILENCE_US: u64 = 5 * SECOND;
 pub struct Sessions {
     /// The two processes that completed a handshake on each link. A cut does not close the
     /// connection, because neither side notices it.
-    shaken: BTreeMap<(usize, usize), (u64, u64)>,
+    handshakes: BTreeMap<(usize, usize), (u64, u64)>,
     dialled_us: BTreeMap<(usize, usize), u64>,
     /// Members whose machine died silently, and until when their peers consider the connection
     /// open.
@@ -27,16 +27,16 @@ pub struct Sessions {
 impl Net {
     /// Returns whether these two processes have an open connection.
     pub fn connected(&self, from: usize, to: usize, processes: (u64, u64)) -> bool {
-        self.sessions.shaken.get(&(from, to)) == Some(&processes)
+        self.sessions.handshakes.get(&(from, to)) == Some(&processes)
     }
     /// Closes the connection between `a` and `b` in both directions.
     pub fn disconnect(&mut self, a: usize, b: usize) {
-        self.sessions.shaken.remove(&(a, b));
-        self.sessions.shaken.remove(&(b, a));
+        self.sessions.handshakes.remove(&(a, b));
+        self.sessions.handshakes.remove(&(b, a));
     }
     pub fn connect(&mut self, from: usize, to: usize, processes: (u64, u64)) {
         for (a, b, pair) in [(from, to, processes), (to, from, (processes.1, processes.0))] {
-            if self.sessions.shaken.insert((a, b), pair) != Some(pair) {
+            if self.sessions.handshakes.insert((a, b), pair) != Some(pair) {
                 // A new connection has an empty queue and does not wait for the old connection's
                 // messages. Otherwise it could be delayed for 25 s behind a former peer (seed
                 // 1000068).
@@ -70,7 +70,7 @@ impl Net {
     /// open.
     pub fn reset(&mut self, from: usize, to: usize, why: Fault) -> bool {
         self.link(from, to).reset(why);
-        self.sessions.shaken.remove(&(from, to)).is_some()
+        self.sessions.handshakes.remove(&(from, to)).is_some()
     }
 
     /// Records that a member's machine died without its peers noticing, until `until_us`.
@@ -83,8 +83,8 @@ impl Net {
     }
     /// Whether `from` writes into a stream whose other end is dead.
     pub fn half_open(&self, now_us: u64, from: usize, to: usize, sender: u64) -> bool {
-        let shaken = self.sessions.shaken.get(&(from, to));
-        self.vanished(now_us, to) && shaken.is_some_and(|(process, _)| *process == sender)
+        let handshakes = self.sessions.handshakes.get(&(from, to));
+        self.vanished(now_us, to) && handshakes.is_some_and(|(process, _)| *process == sender)
     }
 
     /// Stops the process from reading incoming messages until `until_us`.
@@ -100,7 +100,7 @@ impl Net {
     }
 
     /// Clears the member's half-open and deaf states, when it restarts or the network heals.
-    pub fn reborn(&mut self, member: usize) {
+    pub fn clear_connection_faults(&mut self, member: usize) {
         self.sessions.vanished.remove(&member);
         self.sessions.deaf.remove(&member);
     }

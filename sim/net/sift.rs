@@ -58,13 +58,13 @@ pub struct OutboxBounds {
 impl Waiting {
     /// Queues one more message if it fits, and returns whether it did.
     pub fn take(&mut self, bounds: OutboxBounds, urgent: bool, cost: usize) -> bool {
-        let room = self.messages < bounds.messages
+        let fits = self.messages < bounds.messages
             && (urgent || self.bytes == 0 || self.bytes + cost <= bounds.bytes);
-        if room {
+        if fits {
             self.messages += 1;
             self.bytes += if urgent { 0 } else { cost };
         }
-        room
+        fits
     }
 }
 

@@ -49,7 +49,7 @@ fn three(have: &[NodeId], entry: &Entry) -> Safety {
     safety
 }
 
-fn said(term: u64, is_leader: bool, commit: u64, last: u64) -> Said {
+fn raft_state(term: u64, is_leader: bool, commit: u64, last: u64) -> Said {
     Said {
         term: Term(term),
         is_leader,
@@ -84,25 +84,25 @@ pub fn self_check() {
 fn leaders(a: &Entry) {
     control("election-safety", |spoilt| {
         let mut safety = three(&[], a);
-        safety.on_status(1, A, G, &said(2, true, 0, 0))?;
-        safety.on_status(2, B, G, &said(if spoilt { 2 } else { 3 }, true, 0, 0))
+        safety.on_status(1, A, G, &raft_state(2, true, 0, 0))?;
+        safety.on_status(2, B, G, &raft_state(if spoilt { 2 } else { 3 }, true, 0, 0))
     });
     control("election-quorum", |spoilt| {
         let mut safety = Safety::new(1, &ALL);
         hold(&mut safety, A, 2, A, vec![]);
         hold(&mut safety, B, 2, if spoilt { B } else { A }, vec![]);
-        safety.on_status(1, A, G, &said(2, true, 0, 0))
+        safety.on_status(1, A, G, &raft_state(2, true, 0, 0))
     });
     control("leader-completeness", |spoilt| {
         let mut safety = three(&ALL, a);
         safety.on_apply(A, G, Term(1), std::slice::from_ref(a))?;
-        safety.on_status(2, B, G, &said(2, true, 0, if spoilt { 0 } else { 1 }))
+        safety.on_status(2, B, G, &raft_state(2, true, 0, if spoilt { 0 } else { 1 }))
     });
     control("committed-by-quorum", |spoilt| {
         let have: &[NodeId] = if spoilt { &[A] } else { &[A, C] };
         let mut safety = three(have, &entry(2, 1, "a"));
-        safety.on_status(1, A, G, &said(2, true, 0, 1))?;
-        safety.on_status(1, A, G, &said(2, true, 1, 1))
+        safety.on_status(1, A, G, &raft_state(2, true, 0, 1))?;
+        safety.on_status(1, A, G, &raft_state(2, true, 1, 1))
     });
 }
 
@@ -145,22 +145,22 @@ fn logs(a: &Entry) {
 fn statuses() {
     control("monotone-term", |spoilt| {
         let mut safety = Safety::new(1, &ALL);
-        safety.on_status(1, A, G, &said(3, false, 0, 0))?;
+        safety.on_status(1, A, G, &raft_state(3, false, 0, 0))?;
         // A restarted member may have lost a term that it had not synced.
-        safety.on_status(if spoilt { 1 } else { 2 }, A, G, &said(2, false, 0, 0))
+        safety.on_status(if spoilt { 1 } else { 2 }, A, G, &raft_state(2, false, 0, 0))
     });
     control("monotone-commit", |spoilt| {
         let mut safety = Safety::new(1, &ALL);
-        safety.on_status(1, A, G, &said(3, false, 1, 1))?;
-        safety.on_status(1, A, G, &said(3, false, if spoilt { 0 } else { 1 }, 1))
+        safety.on_status(1, A, G, &raft_state(3, false, 1, 1))?;
+        safety.on_status(1, A, G, &raft_state(3, false, if spoilt { 0 } else { 1 }, 1))
     });
 }
 
 fn configurations() {
     control("configuration", |spoilt| {
         let voters = if spoilt { vec![A, B] } else { ALL.to_vec() };
-        let said = Said { conf: ConfState::of_voters(voters), ..said(2, false, 0, 0) };
-        Safety::new(1, &ALL).on_status(1, A, G, &said)
+        let raft_state = Said { conf: ConfState::of_voters(voters), ..raft_state(2, false, 0, 0) };
+        Safety::new(1, &ALL).on_status(1, A, G, &raft_state)
     });
     control("conf-verdict", |spoilt| {
         let mut safety = Safety::new(1, &ALL);

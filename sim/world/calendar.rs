@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 #[derive(Default)]
-pub struct Calendar {
+pub struct EventQueue {
     planned: u64,
     /// Each event's time, rank and sequence number packed into one key, with its position in
     /// `events`. Events are too large to move within the heap.
@@ -14,8 +14,8 @@ pub struct Calendar {
     free: Vec<usize>,
 }
 
-impl Calendar {
-    pub fn plan(&mut self, at_us: u64, event: Event) {
+impl EventQueue {
+    pub fn push(&mut self, at_us: u64, event: Event) {
         self.planned += 1;
         let turn = u64::from(event.rank()) << 63 | self.planned;
         let place = self.free.pop().unwrap_or_else(|| {
@@ -31,10 +31,10 @@ impl Calendar {
         self.order.peek().map(|Reverse((when, _))| (when >> 64) as u64)
     }
 
-    pub fn take(&mut self) -> Option<(u64, Event)> {
+    pub fn pop(&mut self) -> Option<(u64, Event)> {
         let at_us = self.next_us()?;
         let Reverse((_, place)) = self.order.pop()?;
         self.free.push(place);
-        Some((at_us, self.events[place].take().expect("it was planned")))
+        Some((at_us, self.events[place].take().expect("a queued event is stored")))
     }
 }

@@ -23,7 +23,7 @@ use std::rc::Rc;
 const KEYS_ONE_IN: u64 = 2;
 
 /// The result of resolving a credential on a member.
-enum Who {
+enum AuthOutcome {
     Is(Option<Caller>),
     Refused(ApiError),
     /// The member has not yet applied the entry that created the token.
@@ -32,7 +32,7 @@ enum Who {
 
 /// Returns the permission that a call needs before it reaches the core. Reads are checked when they
 /// are served.
-fn demanded(call: CallId, what: &Call) -> Demand {
+fn required_permission(call: CallId, what: &Call) -> Demand {
     match what {
         Call::Write(command) => match command {
             Command::Auth(AuthCommand::Authenticate { .. }) => Demand::Nothing,
@@ -50,7 +50,7 @@ fn demanded(call: CallId, what: &Call) -> Demand {
 }
 
 /// Returns the permission that a read needs.
-fn of_read(what: &Call) -> Demand {
+fn read_permission(what: &Call) -> Demand {
     match what {
         Call::Range(request) => Demand::Read(request.range.clone()),
         Call::ReadTxn(txn) => Demand::ReadTxn(txn.clone()),
@@ -61,7 +61,7 @@ fn of_read(what: &Call) -> Demand {
 
 /// Returns the caller to record with `command` in the Raft log. Some commands are authorized
 /// beforehand and are proposed without a caller.
-fn carried(command: &Command, caller: Option<Caller>) -> Option<Caller> {
+fn logged_caller(command: &Command, caller: Option<Caller>) -> Option<Caller> {
     match command {
         Command::LeaseGrant { .. }
         | Command::Alarm(_)
@@ -71,7 +71,7 @@ fn carried(command: &Command, caller: Option<Caller>) -> Option<Caller> {
 }
 
 /// Returns whether the call reaches the Raft log or a read barrier regardless of its permissions.
-pub(super) fn is_let_in(credential: &Credential, what: &Call) -> bool {
+pub(super) fn always_reaches_core(credential: &Credential, what: &Call) -> bool {
     !matches!(credential, Credential::Token(_))
         && match what {
             Call::Range(_) | Call::ReadTxn(_) => true,
@@ -127,36 +127,36 @@ impl Live {
 }
 
 impl World {
-    fn who(&mut self, m: usize, group: GroupId, by: &Credential) -> Result<Who, Violation> {
+    fn who(&mut self, m: usize, group: GroupId, by: &Credential) -> Result<AuthOutcome, Violation> {
         if !self.plan.auth.on {
-            return Ok(Who::Is(None));
+            return Ok(AuthOutcome::Is(None));
         }
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);
         let Some(auth) = live.auth(group).filter(|auth| auth.is_enabled()) else {
-            return Ok(Who::Is(None));
+            return Ok(AuthOutcome::Is(None));
         };
-        let of_today = |user| Who::Is(Some(Caller { user, auth_revision: auth.revision() }));
+        let current_caller = |user| AuthOutcome::Is(Some(Caller { user, auth_revision: auth.revision() }));
         let token = match by {
-            Credential::Nobody => return Ok(Who::Is(None)),
-            Credential::Certificate(name) => return Ok(of_today(name.clone())),
-            Credential::Signed(caller) => return Ok(Who::Is(Some(caller.clone()))),
+            Credential::Nobody => return Ok(AuthOutcome::Is(None)),
+            Credential::Certificate(name) => return Ok(current_caller(name.clone())),
+            Credential::Signed(caller) => return Ok(AuthOutcome::Is(Some(caller.clone()))),
             Credential::Token(token) => token,
         };
         let (at, user) = live.token_user(group, token, now_ms);
         let index = token.split_once('.').and_then(|(_, index)| index.parse().ok());
         match user {
             Some(user) => {
-                self.judges.history.token_stands(group, at, token, &user)?;
-                Ok(of_today(user))
+                self.checkers.history.token_stands(group, at, token, &user)?;
+                Ok(current_caller(user))
             }
-            None if index.is_some_and(|index| at < LogIndex(index)) => Ok(Who::NotYet),
-            None => Ok(Who::Refused(ApiError::InvalidAuthToken)),
+            None if index.is_some_and(|index| at < LogIndex(index)) => Ok(AuthOutcome::NotYet),
+            None => Ok(AuthOutcome::Refused(ApiError::InvalidAuthToken)),
         }
     }
 
     /// Returns the caller that a certificate names, with the member's current auth revision.
-    pub(super) fn caller_of_today(
+    pub(super) fn certificate_caller(
         &mut self,
         m: usize,
         group: GroupId,
@@ -189,26 +189,26 @@ impl World {
             return self.refuse(call, ApiError::KeyspaceElsewhere, true);
         }
         let caller = match self.who(m, group, &by)? {
-            Who::Is(caller) => caller,
-            Who::NotYet if !waited => {
-                let held = Held { group, what: what.clone(), step: Step::Told(by) };
+            AuthOutcome::Is(caller) => caller,
+            AuthOutcome::NotYet if !waited => {
+                let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
                 self.slots[m].reads.insert(call, held);
                 return self.act(m, Action::Read { group, token });
             }
-            Who::NotYet => return self.refuse(call, ApiError::InvalidAuthToken, true),
-            Who::Refused(error) => return self.refuse(call, error, true),
+            AuthOutcome::NotYet => return self.refuse(call, ApiError::InvalidAuthToken, true),
+            AuthOutcome::Refused(error) => return self.refuse(call, error, true),
         };
-        let demand = demanded(call, what);
-        if matches!(demand, Demand::Lease(..)) && self.users_count(m, group) {
+        let demand = required_permission(call, what);
+        if matches!(demand, Demand::Lease(..)) && self.is_auth_enabled(m, group) {
             // The lease may have gained a key that the caller cannot access, so wait for a read
             // barrier first.
             if !waited {
-                let held = Held { group, what: what.clone(), step: Step::Told(by) };
+                let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
                 self.slots[m].reads.insert(call, held);
                 return self.act(m, Action::Read { group, token });
             }
             let applied = self.live(m).applied(group);
-            self.judges.history.read_from(call, applied)?;
+            self.checkers.history.read_from(call, applied)?;
         }
         if let Err(error) = self.permits(m, group, caller.as_ref(), &demand)? {
             return self.refuse(call, error, true);
@@ -223,8 +223,8 @@ impl World {
         }
         match &**what {
             Call::Write(command) => {
-                let caller = carried(command, caller);
-                self.judges.history.asked_by(call, caller.clone());
+                let caller = logged_caller(command, caller);
+                self.checkers.history.asked_by(call, caller.clone());
                 let command = command.clone();
                 self.act(
                     m,
@@ -247,7 +247,7 @@ impl World {
         }
     }
 
-    fn users_count(&mut self, m: usize, group: GroupId) -> bool {
+    fn is_auth_enabled(&mut self, m: usize, group: GroupId) -> bool {
         self.plan.auth.on
             && self.live(m).has_state(group)
             && self.live(m).auth(group).is_some_and(|auth| auth.is_enabled())
@@ -277,10 +277,10 @@ impl World {
                 return Ok(Err(ApiError::Stopped));
             }
         };
-        self.judges.history.permitted(group, applied, caller, demand, &verdict)?;
+        self.checkers.history.permitted(group, applied, caller, demand, &verdict)?;
         if counts && !matches!(demand, Demand::Nothing) {
-            self.judges.sampled.permitted += u64::from(verdict.is_ok());
-            self.judges.sampled.denied += u64::from(verdict.is_err());
+            self.checkers.sampled.permitted += u64::from(verdict.is_ok());
+            self.checkers.sampled.denied += u64::from(verdict.is_err());
         }
         Ok(verdict)
     }
@@ -304,9 +304,9 @@ impl World {
         // The applier may have destroyed the group before the core knows of it. The read then
         // reports this.
         if self.live(m).has_state(group) {
-            self.judges.history.read_from(call, applied)?;
+            self.checkers.history.read_from(call, applied)?;
         }
-        if let Err(error) = self.permits(m, group, caller.as_ref(), &of_read(what))? {
+        if let Err(error) = self.permits(m, group, caller.as_ref(), &read_permission(what))? {
             return self.refuse(call, error, false);
         }
         if !matches!(what, Call::Leases) {
@@ -314,8 +314,8 @@ impl World {
         }
         match self.live(m).read_all_leases(group) {
             Ok(answer) => {
-                self.judges.history.shown(group, applied, caller.as_ref(), &answer)?;
-                self.leases_as_committed(m, group, &answer)?;
+                self.checkers.history.shown(group, applied, caller.as_ref(), &answer)?;
+                self.check_lease_list(m, group, &answer)?;
                 self.answer(call, answer);
             }
             Err(error) => return self.storage_error(m, "read", &error),

@@ -1,7 +1,7 @@
 //! The life of a client call, from its start to its response.
 
 use super::World;
-use super::callers::is_let_in;
+use super::callers::always_reaches_core;
 use super::event::Event;
 use super::slot::{Condition, Held, Step};
 use crate::callers::Credential;
@@ -34,22 +34,22 @@ pub struct Calls {
     /// The client that made each call.
     pub(super) of: BTreeMap<CallId, usize>,
     /// Whether clients have stopped starting new calls.
-    pub are_over: bool,
+    pub are_stopped: bool,
     /// For the canary run: corrupts the revision in the response to the next successful write.
-    pub(super) spoils_a_reply: bool,
+    pub(super) corrupts_next_reply: bool,
 }
 
 impl World {
     pub(super) fn ask(&mut self, c: usize) {
-        if self.calls.are_over {
+        if self.calls.are_stopped {
             return;
         }
         if let Some((group, call)) = self.next_call(c) {
-            self.clients[c].step_leaves(group, &call, &mut self.judges.promises);
+            self.clients[c].step_leaves(group, &call, &mut self.checkers.promises);
             self.start_call(c, group, call);
             // Start one call per event, so that replaying a tape produces the same events.
             if self.clients[c].open.len() < self.plan.pipeline {
-                self.ask_later(c);
+                self.think_and_call(c);
             } else {
                 self.clients[c].waits = true;
             }
@@ -57,22 +57,22 @@ impl World {
     }
 
     pub fn start_call(&mut self, c: usize, group: GroupId, call: Call) {
-        self.start_patient_call(c, group, call, self.plan.timeout_us);
+        self.start_call_with_timeout(c, group, call, self.plan.timeout_us);
     }
 
-    /// Starts a call that times out after `patience_us` instead of the plan's timeout.
-    pub fn start_patient_call(
+    /// Starts a call that times out after `time_limit_us` instead of the plan's timeout.
+    pub fn start_call_with_timeout(
         &mut self,
         c: usize,
         group: GroupId,
         call: Call,
-        patience_us: u64,
+        time_limit_us: u64,
     ) -> CallId {
         let m = self.relayed(self.clients[c].member, group);
         self.clients[c].member = m;
         let plan = self.plan.clone();
         let by = self.clients[c].credential(&plan, group, &call);
-        let id = self.judges.history.begin(self.now_us, group, call.clone());
+        let id = self.checkers.history.begin(self.now_us, group, call.clone());
         let what = Rc::new(call);
         self.calls.of.insert(id, c);
         let open =
@@ -81,11 +81,11 @@ impl World {
         let due = self.service.began_us + self.plan.election_us() * 9;
         let in_time = self.now_us + self.plan.timeout_us < self.service.ends_us;
         // Calls that auth may reject do not count toward the liveness check.
-        let let_in = !self.plan.auth.on || is_let_in(&by, &what);
+        let let_in = !self.plan.auth.on || always_reaches_core(&by, &what);
         let asks = let_in && !what.is_serializable();
         if self.service.phase.is_some() && self.now_us >= due && in_time && asks {
             self.service.asked.insert(group);
-            if is_plain_write(&what) && self.is_whole_member(m) && self.slots[m].live.is_some() {
+            if is_plain_write(&what) && self.is_full_member(m) && self.slots[m].live.is_some() {
                 self.service.asked_write.insert(group);
             }
         }
@@ -93,7 +93,7 @@ impl World {
         if by != Credential::Nobody {
             self.report.trace.note(self.now_us, || format!("call {id} is made by {by:?}"));
         }
-        self.after(patience_us, Event::GiveUp { c, call: id });
+        self.after(time_limit_us, Event::GiveUp { c, call: id });
         let slot = &self.slots[m];
         if slot.live.is_none() || slot.condition != Condition::Up {
             self.after(300, Event::GiveUp { c, call: id });
@@ -132,17 +132,17 @@ impl World {
         result: Result<CoreAnswer, ApiError>,
     ) -> Checked {
         let call = token.0;
-        self.change_answered(token, &result);
+        self.on_change_response(token, &result);
         let read = self.slots[m].reads.remove(&call);
         match (result, read) {
             (Ok(CoreAnswer::Barrier { .. }), Some(Held { group, what, step })) => {
                 return match step {
-                    Step::Told(by) => self.admit(m, call, group, &what, by, true),
+                    Step::Authorize(by) => self.admit(m, call, group, &what, by, true),
                     Step::Read(caller) => self.read_now(m, call, group, &what, caller),
                 };
             }
             (Ok(CoreAnswer::Applied { reply, late, revision, index, .. }), _) => {
-                let spoil = std::mem::take(&mut self.calls.spoils_a_reply);
+                let spoil = std::mem::take(&mut self.calls.corrupts_next_reply);
                 let revision = revision + i64::from(spoil);
                 let answer = Answer::Wrote { reply: Ok(reply), revision, index };
                 if !late.is_empty() {
@@ -201,7 +201,7 @@ impl World {
             }
         }
         if let Call::Write(Command::Put(put)) = &*open.call {
-            self.probe_met(group, &put.value, (false, true));
+            self.record_probe(group, &put.value, (false, true));
         }
         self.clients[c].heard(group, &answer);
         let plan = self.plan.clone();
@@ -211,7 +211,7 @@ impl World {
             self.now_us,
             &open.call,
             &answer,
-            &mut self.judges.promises,
+            &mut self.checkers.promises,
         )?;
         if matches!(answer, Answer::Failed { never: false, .. }) {
             self.clients[c].try_again(group, &open.call);
@@ -219,16 +219,16 @@ impl World {
         if matches!(answer, Answer::Failed { .. }) {
             self.move_on(c);
         }
-        self.judges.history.end(self.now_us, call, answer)?;
+        self.checkers.history.end(self.now_us, call, answer)?;
         if std::mem::take(&mut self.clients[c].waits) {
-            self.ask_later(c);
+            self.think_and_call(c);
         }
         Ok(())
     }
 
     /// Records that a liveness probe was committed or answered, as `news` says. A probe counts as a
     /// write once both have happened (`Service::probes`).
-    pub(super) fn probe_met(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
+    pub(super) fn record_probe(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
         let Some(probe) = self.service.probes.get_mut(&(group, value.clone())) else { return };
         *probe = (probe.0 | news.0, probe.1 | news.1);
         if *probe == (true, true) {
@@ -239,7 +239,7 @@ impl World {
     pub fn give_up(&mut self, c: usize, call: CallId) -> Checked {
         let Some(open) = self.clients[c].open.remove(&call) else { return Ok(()) };
         self.report.trace.call_given_up(self.now_us, call);
-        self.judges.history.abandon(call);
+        self.checkers.history.abandon(call);
         self.clients[c].try_again(open.group, &open.call);
         let m = open.member;
         // With several open calls, only the first failure moves the client to another member.
@@ -247,23 +247,23 @@ impl World {
             self.move_on(c);
         }
         if std::mem::take(&mut self.clients[c].waits) {
-            self.ask_later(c);
+            self.think_and_call(c);
         }
         if self.slots[m].live.is_some() {
             self.slots[m].reads.remove(&call);
             self.slots[m].readings.remove(&call);
-            self.tell_after(100, m, Action::Cancel { token: Token(call) });
+            self.deliver_after(100, m, Action::Cancel { token: Token(call) });
         }
         Ok(())
     }
 
     /// Checks that a fully caught-up member returns exactly the committed leases and their keys.
-    pub(super) fn leases_as_committed(&self, m: usize, group: GroupId, answer: &Answer) -> Checked {
+    pub(super) fn check_lease_list(&self, m: usize, group: GroupId, answer: &Answer) -> Checked {
         let Answer::Leases { leases, applied } = answer else { return Ok(()) };
-        if *applied != self.judges.safety.committed_index(group) {
+        if *applied != self.checkers.safety.committed_index(group) {
             return Ok(());
         }
-        let expected = self.judges.history.model(group).leases();
+        let expected = self.checkers.history.model(group).leases();
         ensure!(
             *leases == expected,
             "replica-leases",
@@ -274,18 +274,18 @@ impl World {
 
     /// Points the client at another current member of the cluster.
     pub fn move_on(&mut self, c: usize) {
-        let known = self.members_known();
+        let known = self.current_members();
         self.clients[c].move_on(&known);
     }
 
-    pub(super) fn members_known(&self) -> Vec<usize> {
+    pub(super) fn current_members(&self) -> Vec<usize> {
         (0..self.slots.len()).filter(|m| self.is_member(*m)).collect()
     }
 
-    fn ask_later(&mut self, c: usize) {
+    fn think_and_call(&mut self, c: usize) {
         let plan = self.plan.clone();
         let now_us = self.now_us;
         let think = self.clients[c].pause_us(&plan, now_us);
-        self.plan_ask(c, think);
+        self.schedule_call(c, think);
     }
 }

@@ -37,7 +37,7 @@ impl Clock {
     }
 
     /// Returns the clock's reading `since_us` after the process started.
-    pub fn shows_us(&self, since_us: u64) -> u64 {
+    pub fn reading_us(&self, since_us: u64) -> u64 {
         let drift = since_us as i64 * self.drift_ppm / 1_000_000;
         self.offset_us + since_us.saturating_add_signed(drift)
     }
@@ -60,19 +60,19 @@ impl Clock {
 impl Slot {
     /// Returns the reading of the member's clock.
     pub fn now_ms(&self, now_us: u64) -> u64 {
-        let stood_us = self.clock_stood_us + self.clock_stands_us(now_us);
-        self.clock.shows_us(now_us - self.born_us - stood_us) / MS
+        let stood_us = self.clock_stopped_total_us + self.clock_stopped_for_us(now_us);
+        self.clock.reading_us(now_us - self.started_us - stood_us) / MS
     }
 
     /// Returns how long the clock has been stopped in the current pause.
-    fn clock_stands_us(&self, now_us: u64) -> u64 {
+    fn clock_stopped_for_us(&self, now_us: u64) -> u64 {
         let until_us = self.paused_until_us.min(now_us);
         self.clock_stopped_at_us.map_or(0, |since_us| until_us.saturating_sub(since_us))
     }
 
     /// Stops the clock, as on a suspended machine. It later resumes from the same reading.
     pub fn stop_clock(&mut self, now_us: u64) {
-        self.clock_stood_us += self.clock_stands_us(now_us);
+        self.clock_stopped_total_us += self.clock_stopped_for_us(now_us);
         self.clock_stopped_at_us = Some(now_us);
     }
 
@@ -95,7 +95,7 @@ impl World {
         if slot.held_by(self.now_us, false).is_some() {
             return;
         }
-        slot.clock_stood_us += slot.clock_stands_us(self.now_us);
+        slot.clock_stopped_total_us += slot.clock_stopped_for_us(self.now_us);
         slot.clock_stopped_at_us = None;
         let core_waits = slot.held_by(self.now_us, true).is_some();
         // New events that do not need the core are no longer deferred. Release the earlier ones

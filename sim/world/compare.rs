@@ -17,9 +17,9 @@ const REPLICA_ONE_IN: u64 = 32;
 /// HashKV, which reads all data, is compared at one in this many applied indexes.
 const HASH_KV_ONE_IN: u64 = 192;
 /// One seed in this many waits for its leases to expire.
-const RUN_OUT_ONE_IN: u64 = 4;
+const LEASE_EXPIRY_ONE_IN: u64 = 4;
 /// Maximum TTL, in seconds, of the leases whose expiry a run waits for.
-const RUN_OUT_TTL_MAX: i64 = 30;
+const LEASE_EXPIRY_TTL_MAX: i64 = 30;
 
 /// HashKV by (group, revision, compact revision), with the member that first reported it.
 pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
@@ -94,13 +94,13 @@ impl World {
             self.compare_hash_kv(m, group)?;
         }
         if !spread.is_multiple_of(REPLICA_ONE_IN)
-            || index != self.judges.safety.committed_index(group)
+            || index != self.checkers.safety.committed_index(group)
         {
             return Ok(());
         }
-        self.judges.sampled.replicas += 1;
-        let live = self.slots[m].live.as_ref().expect("it has just applied something");
-        let model = self.judges.history.model(group);
+        self.checkers.sampled.replicas += 1;
+        let live = self.slots[m].live.as_ref().expect("a member that has just applied is running");
+        let model = self.checkers.history.model(group);
         let leases = live.leases(group);
         ensure!(
             leases == model.leases(),
@@ -126,13 +126,13 @@ impl World {
     }
 
     pub(super) fn compare_hash_kv(&mut self, m: usize, group: GroupId) -> Checked {
-        let live = self.slots[m].live.as_ref().expect("it has just applied something");
+        let live = self.slots[m].live.as_ref().expect("a member that has just applied is running");
         let (revision, _, _) = live.numbers(group);
         let (hash, compacted) = live.hash_kv(group);
-        self.judges.sampled.hash_kvs += 1;
+        self.checkers.sampled.hash_kvs += 1;
         let key = (group, revision, compacted);
-        let (there, who) = *self.judges.hash_kvs.entry(key).or_insert((hash, m));
-        self.judges.sampled.hash_pairs += u64::from(who != m);
+        let (there, who) = *self.checkers.hash_kvs.entry(key).or_insert((hash, m));
+        self.checkers.sampled.hash_pairs += u64::from(who != m);
         ensure!(
             hash == there,
             "hash-kv",
@@ -144,48 +144,48 @@ impl World {
 
     /// Checks that every lease expires shortly after its TTL, now that the cluster is healthy and
     /// no client renews it.
-    pub fn leases_run_out(&mut self) -> Checked {
-        if !self.plan.seed.is_multiple_of(RUN_OUT_ONE_IN) {
+    pub fn check_lease_expiry(&mut self) -> Checked {
+        if !self.plan.seed.is_multiple_of(LEASE_EXPIRY_ONE_IN) {
             return Ok(());
         }
-        self.wait_for_leases_to_run_out()?;
+        self.wait_for_lease_expiry()?;
         self.run_until(self.now_us + SECOND)?;
         self.settle()?;
         self.compare_with_model()?;
         self.watchers_catch_up(self.bound_us())
     }
 
-    pub(super) fn wait_for_leases_to_run_out(&mut self) -> Checked {
+    pub(super) fn wait_for_lease_expiry(&mut self) -> Checked {
         let due = |model: &Model| {
             // A leader expires no leases while a CORRUPT alarm is raised.
             if model.has_alarm(AlarmKind::Corrupt) {
                 return 0;
             }
-            model.lease_ttls().filter(|(_, ttl)| *ttl <= RUN_OUT_TTL_MAX).count() as u64
+            model.lease_ttls().filter(|(_, ttl)| *ttl <= LEASE_EXPIRY_TTL_MAX).count() as u64
         };
         let groups = self.groups();
         let left = |world: &World| -> u64 {
-            groups.iter().map(|group| due(world.judges.history.model(*group))).sum()
+            groups.iter().map(|group| due(world.checkers.history.model(*group))).sum()
         };
         let had = left(self);
-        let ttl_us = RUN_OUT_TTL_MAX as u64 * SECOND;
+        let ttl_us = LEASE_EXPIRY_TTL_MAX as u64 * SECOND;
         let drift_us = ttl_us / 1_000_000 * self.plan.drift_ppm();
         let end = self.now_us + ttl_us + drift_us + self.bound_us();
         while left(self) > 0 {
             if self.now_us >= end {
                 let leases: Vec<_> =
-                    groups.iter().map(|group| self.judges.history.model(*group).leases()).collect();
+                    groups.iter().map(|group| self.checkers.history.model(*group).leases()).collect();
                 return broken!("lease-late", format!("long after their time: {leases:?}"));
             }
             self.run_until((self.now_us + SECOND / 2).min(end))?;
         }
-        self.judges.sampled.leases_run_out += had;
+        self.checkers.sampled.leases_run_out += had;
         Ok(())
     }
 
     /// Checks that a healthy cluster compacts the history that is older than the retention, if one
     /// is set.
-    pub fn history_is_short(&mut self) -> Checked {
+    pub fn check_history_compacted(&mut self) -> Checked {
         let kept =
             |group| Some((group, ages::kept_ms(&self.plan, self.chaos.roster.root(), group)?));
         let kept: Vec<(GroupId, u64)> = self.groups().into_iter().filter_map(kept).collect();
@@ -197,10 +197,10 @@ impl World {
         )?;
         let left = self.groups();
         for (group, _) in kept.into_iter().filter(|(group, _)| left.contains(group)) {
-            let model = self.judges.history.model(group);
+            let model = self.checkers.history.model(group);
             // No compaction runs while a CORRUPT alarm is raised.
             if !model.has_alarm(AlarmKind::Corrupt) {
-                self.judges.ages.is_short(then_us, group, model.compacted())?;
+                self.checkers.ages.check_compacted(then_us, group, model.compacted())?;
             }
         }
         Ok(())
@@ -208,23 +208,23 @@ impl World {
 
     /// Runs the black-box linearizability check, which uses only the client history and not the
     /// log.
-    pub fn judge_from_outside(&mut self) -> Checked {
-        let verdict = self.judges.history.black_box()?;
-        self.judges.sampled.black_box_keys = verdict.keys;
-        self.judges.sampled.black_box_calls = verdict.calls;
-        self.judges.sampled.undecided = verdict.undecided;
-        self.judges.sampled.updates = self.judges.promises.updated;
-        self.judges.sampled.locks = self.judges.promises.locked;
+    pub fn check_black_box(&mut self) -> Checked {
+        let verdict = self.checkers.history.black_box()?;
+        self.checkers.sampled.black_box_keys = verdict.keys;
+        self.checkers.sampled.black_box_calls = verdict.calls;
+        self.checkers.sampled.undecided = verdict.undecided;
+        self.checkers.sampled.updates = self.checkers.promises.updated;
+        self.checkers.sampled.locks = self.checkers.promises.locked;
         Ok(())
     }
 
     /// Appends the black-box checker's verdict to the report of a violation that the log-based
     /// checker found.
-    pub fn second_opinion(&self, violation: &mut Violation) {
-        const JUDGED_TWICE: [&str; 4] =
+    pub fn add_black_box_verdict(&self, violation: &mut Violation) {
+        const BLACK_BOX_RULES: [&str; 4] =
             ["linearizable-read", "wrong-read", "wrong-reply", "real-time-order"];
-        if JUDGED_TWICE.contains(&violation.rule) {
-            let opinion = match self.judges.history.black_box() {
+        if BLACK_BOX_RULES.contains(&violation.rule) {
+            let opinion = match self.checkers.history.black_box() {
                 Ok(verdict) if verdict.keys == 0 => return,
                 Ok(verdict) => format!("sees nothing wrong ({verdict:?})"),
                 Err(other) => format!("agrees: {}", other.detail),

@@ -55,7 +55,7 @@ fn small_with(change: impl FnOnce(&mut Plan)) -> World {
     (plan.watch.think_us, plan.watch.breaks, plan.watch.nonsense) = (100 * MS, false, false);
     change(&mut plan);
     let mut world = World::new(plan, &Job::default());
-    world.begin().and_then(|()| world.run_until(2 * SECOND)).expect("nothing disturbs it");
+    world.begin().and_then(|()| world.run_until(2 * SECOND)).expect("the world has no faults");
     world.chaos.is_on = true;
     world
 }
@@ -66,13 +66,13 @@ fn later(world: &mut World, us: u64) -> Checked {
 
 /// Stops the clients and waits until all members have converged.
 fn calm(world: &mut World) -> Checked {
-    world.calls.are_over = true;
+    world.calls.are_stopped = true;
     later(world, 2 * world.plan.timeout_us)?;
     world.settle()
 }
 
 fn leader(world: &World) -> usize {
-    world.leader_of(G).expect("nothing disturbs it")
+    world.leader_of(G).expect("the world has no faults")
 }
 
 /// Returns a member that is not the leader.
@@ -87,7 +87,7 @@ fn reboot(world: &mut World, m: usize) -> Checked {
 }
 
 fn restart(world: &mut World, m: usize) -> Checked {
-    world.go_on(Act::Crash { member: m, down_us: 100 * MS })?;
+    world.continue_act(Act::Crash { member: m, down_us: 100 * MS })?;
     later(world, 2 * SECOND)
 }
 
@@ -97,20 +97,20 @@ thread_local! {
 
 /// Runs a self-test and records its failure instead of panicking, so that all failures are
 /// reported.
-fn collected(rule: &'static str, feed: impl Fn(bool) -> Checked) {
+fn run_self_test(rule: &'static str, feed: impl Fn(bool) -> Checked) {
     if catch_unwind(AssertUnwindSafe(|| control(rule, feed))).is_err() {
         FAILED.with(|failed| failed.borrow_mut().push(format!("[{rule}] {}", take_panic())));
     }
 }
 
 /// Runs a self-test in which `act` corrupts the world itself. Each call of `act` gets a new world.
-fn by_hand(rule: &'static str, act: impl Fn(&mut World, bool) -> Checked) {
-    collected(rule, |spoilt| act(&mut small(), spoilt));
+fn with_corrupted_world(rule: &'static str, act: impl Fn(&mut World, bool) -> Checked) {
+    run_self_test(rule, |spoilt| act(&mut small(), spoilt));
 }
 
 /// Runs a self-test in which `act` stays the same and `rules::is_spoilt` corrupts the observation.
-fn seen(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
-    collected(rule, |spoilt| {
+fn with_corrupted_observation(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
+    run_self_test(rule, |spoilt| {
         let mut world = small();
         if spoilt { rules::spoilt(rule, || act(&mut world)) } else { act(&mut world) }
     });
@@ -125,7 +125,7 @@ pub fn self_check() {
         strangers();
         directories();
         restores();
-        room();
+        space_and_idle();
         service();
         releases();
     });
@@ -134,19 +134,19 @@ pub fn self_check() {
 }
 
 fn releases() {
-    by_hand("version-gate", |world, spoilt| {
+    with_corrupted_world("version-gate", |world, spoilt| {
         if spoilt {
             // Start the old release directly, bypassing the check that would refuse its data
             // directory.
-            let Slot { birth, incarnation, disk, .. } = &mut world.slots[0];
-            birth.binary.supported = ClusterVersion::V1;
-            let (live, _) = Live::boot(&world.plan, birth, *incarnation, &disk.fork(), 99).unwrap();
+            let Slot { setup, incarnation, disk, .. } = &mut world.slots[0];
+            setup.binary.supported = ClusterVersion::V1;
+            let (live, _) = Live::boot(&world.plan, setup, *incarnation, &disk.fork(), 99).unwrap();
             world.slots[0].live = Some(live);
         }
         let root = world.live(0).root();
         world.check_version(0, &root)
     });
-    collected("version-unprepared", |spoilt| {
+    run_self_test("version-unprepared", |spoilt| {
         let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, spoilt));
         let mut root = (*world.live(0).root()).clone();
         root.version = ClusterVersion::V1;
@@ -156,23 +156,23 @@ fn releases() {
         world.slots[0].live = None;
         world.check_version(0, &root)
     });
-    collected("rollback-lost", |spoilt| {
+    run_self_test("rollback-lost", |spoilt| {
         let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, true));
-        let binary = &mut world.slots[0].birth.binary;
+        let binary = &mut world.slots[0].setup.binary;
         (binary.hold, binary.finalize_after_ms) = (spoilt, 0);
         world.check_prepared(0)
     });
-    seen("not-finalized", World::finalize_upgrade);
+    with_corrupted_observation("not-finalized", World::finalize_upgrade);
 }
 
 fn starts() {
-    by_hand("boot", |world, spoilt| {
+    with_corrupted_world("boot", |world, spoilt| {
         // Configure the member with another cluster ID.
-        world.slots[0].birth.cluster.0 ^= u64::from(spoilt);
+        world.slots[0].setup.cluster.0 ^= u64::from(spoilt);
         reboot(world, 0)
     });
-    seen("recovered-not-durable", |world| reboot(world, 0));
-    by_hand("unwanted-stop", |world, spoilt| {
+    with_corrupted_observation("recovered-not-durable", |world| reboot(world, 0));
+    with_corrupted_world("unwanted-stop", |world, spoilt| {
         world.slots[0].rolling = !spoilt;
         world.stopped(0, StopReason::Asked)
     });
@@ -181,12 +181,12 @@ fn starts() {
 /// Zeroes everything after the meta pages of the member's store.
 fn empty_store(world: &World, m: usize) {
     let disk = &world.slots[m].disk;
-    let len = disk.contents(STORE).expect("it has one").len();
+    let len = disk.contents(STORE).expect("the member has a store").len();
     disk.overwrite(STORE, 2 * PAGE as u64, &vec![0; len - 2 * PAGE]);
 }
 
 fn files() {
-    by_hand("older-checkpoint", |world, spoilt| {
+    with_corrupted_world("older-checkpoint", |world, spoilt| {
         if spoilt {
             empty_store(world, 0);
         }
@@ -197,11 +197,11 @@ fn files() {
         }
         Ok(())
     });
-    by_hand("log-before-store", |world, spoilt| {
+    with_corrupted_world("log-before-store", |world, spoilt| {
         let index = if spoilt { LogIndex(u64::MAX) } else { LogIndex::ZERO };
-        world.check_given_up(0, &[Record::Trim { group: G, index, term: Term(1) }])
+        world.check_discarded_log(0, &[Record::Trim { group: G, index, term: Term(1) }])
     });
-    by_hand("store-structure", |world, spoilt| {
+    with_corrupted_world("store-structure", |world, spoilt| {
         // Restart first, so that the check reads from the disk instead of the cache.
         reboot(world, 0)?;
         if spoilt {
@@ -210,11 +210,11 @@ fn files() {
         world.verify_stores()
     });
     let error = |path: &str| StorageError::corrupt(path, 0, "a page", "nothing");
-    by_hand("storage-error", |world, spoilt| {
+    with_corrupted_world("storage-error", |world, spoilt| {
         world.slots[0].sabotaged = (!spoilt).then_some(Fault::DiskError);
         world.storage_error(0, "a control", &error(STORE))
     });
-    by_hand("damage-unnamed", |world, spoilt| {
+    with_corrupted_world("damage-unnamed", |world, spoilt| {
         world.slots[0].damaged = Some(Fault::BitRot);
         let path = if spoilt { "/elsewhere" } else { STORE };
         world.storage_error(0, "a control", &error(path))
@@ -222,18 +222,18 @@ fn files() {
 }
 
 fn bounds() {
-    by_hand("unbounded", |world, spoilt| {
+    with_corrupted_world("unbounded", |world, spoilt| {
         calm(world)?;
         let disk = world.slots[0].disk.clone();
-        let open = |_| disk.open(Path::new(STORE), OpenMode::Read).expect("it is there");
+        let open = |_| disk.open(Path::new(STORE), OpenMode::Read).expect("the store exists");
         let _handles: Vec<_> = (0..if spoilt { 40 } else { 0 }).map(open).collect();
         world.check_log_length(0)
     });
-    seen("codec", |world| later(world, 200 * MS));
-    by_hand("bad-message", |world, spoilt| {
+    with_corrupted_observation("codec", |world| later(world, 200 * MS));
+    with_corrupted_world("bad-message", |world, spoilt| {
         let (to, from) = (leader(world), follower(world));
         let index = if spoilt { LogIndex(u64::MAX) } else { LogIndex(1) };
-        let term = world.live(to).status(G).expect("it leads").term;
+        let term = world.live(to).status(G).expect("the leader has the group").term;
         let (to_node, from) = (world.slots[to].node, &world.slots[from]);
         let body = MessageBody::AppendReply { index, reject: None };
         let message = Message { group: G, from: from.node, to: to_node, term, body };
@@ -242,12 +242,12 @@ fn bounds() {
         world.act(to, Action::Frame { from, incarnation, message })?;
         later(world, 100 * MS)
     });
-    by_hand("strange-address", |world, spoilt| {
+    with_corrupted_world("strange-address", |world, spoilt| {
         let to = if spoilt { NodeId(9) } else { world.slots[1].node };
         let message = heartbeat(world, 0, 1);
         world.send(0, to, message)
     });
-    by_hand("strange-address", |world, spoilt| {
+    with_corrupted_world("strange-address", |world, spoilt| {
         // Send a message that names another member as its sender.
         let from = if spoilt { 2 } else { 0 };
         let message = heartbeat(world, from, 1);
@@ -263,28 +263,28 @@ fn heartbeat(world: &World, from: usize, to: usize) -> NodeMessage {
 }
 
 fn replicas() {
-    seen("replica-content", |world| {
+    with_corrupted_observation("replica-content", |world| {
         calm(world)?;
         world.compare_with_model()
     });
-    by_hand("replica-leases", |world, spoilt| {
+    with_corrupted_world("replica-leases", |world, spoilt| {
         calm(world)?;
-        let applied = world.judges.safety.committed_index(G);
+        let applied = world.checkers.safety.committed_index(G);
         let mut leases = world.live(0).leases(G);
         if spoilt {
             leases.push((LeaseId(77), 5, vec![]));
         }
-        world.leases_as_committed(0, G, &Answer::Leases { leases, applied })
+        world.check_lease_list(0, G, &Answer::Leases { leases, applied })
     });
-    by_hand("hash-kv", |world, spoilt| {
+    with_corrupted_world("hash-kv", |world, spoilt| {
         calm(world)?;
         let (revision, _, _) = world.live(0).numbers(G);
         let (hash, compacted) = world.live(0).hash_kv(G);
-        world.judges.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(spoilt), 1));
+        world.checkers.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(spoilt), 1));
         world.compare_hash_kv(0, G)
     });
     for kind in [ConfChangeKind::Remove, ConfChangeKind::AddVoter] {
-        collected("membership-backwards", |spoilt| {
+        run_self_test("membership-backwards", |spoilt| {
             let mut world = small_with(|plan| plan.groups = 2);
             let (group, stays, gone) = (GroupId(2), world.slots[0].node, world.slots[1].node);
             let mut root = (*world.chaos.roster.root).clone();
@@ -294,7 +294,7 @@ fn replicas() {
             let leaves =
                 ConfChange { changes: vec![(ConfChangeKind::Remove, gone)], ..Default::default() };
             let at = LogIndex(1_000_000);
-            world.judges.safety.confs.on_verdict(stays, group, at, Some(&leaves))?;
+            world.checkers.safety.confs.on_verdict(stays, group, at, Some(&leaves))?;
             let id = if spoilt == (kind == ConfChangeKind::Remove) { stays } else { gone };
             world.on_conf_change(
                 group,
@@ -303,7 +303,7 @@ fn replicas() {
             )
         });
     }
-    by_hand("membership-equality", |world, spoilt| {
+    with_corrupted_world("membership-equality", |world, spoilt| {
         let (index, root) = (world.chaos.roster.index, world.live(0).root());
         let mut other = (*root).clone();
         if spoilt {
@@ -315,13 +315,13 @@ fn replicas() {
 }
 
 fn strangers() {
-    by_hand("wiped-accepted", |world, spoilt| {
+    with_corrupted_world("wiped-accepted", |world, spoilt| {
         let m = follower(world);
-        world.go_on(Act::Crash { member: m, down_us: 100 * MS })?;
+        world.continue_act(Act::Crash { member: m, down_us: 100 * MS })?;
         world.slots[m].wiped = spoilt;
         later(world, 2 * SECOND)
     });
-    by_hand("wiped-heard", |world, spoilt| {
+    with_corrupted_world("wiped-heard", |world, spoilt| {
         let (from, to) = (follower(world), leader(world));
         let message = heartbeat(world, from, to);
         world.slots[from].wiped = spoilt;
@@ -329,125 +329,125 @@ fn strangers() {
         world.slots[from].wiped = false;
         later(world, SECOND)
     });
-    by_hand("wiped-applies", |world, spoilt| {
+    with_corrupted_world("wiped-applies", |world, spoilt| {
         world.slots[0].wiped = spoilt;
         let entries: Vec<Entry> = Vec::new();
         let job = StateJob::Apply(ApplyJob { group: G, entries });
         world.perform(0, vec![Effect::State(job)])
     });
-    seen("removed-accepted", |world| restart(world, 0));
-    seen("handshake-refused", |world| restart(world, 0));
+    with_corrupted_observation("removed-accepted", |world| restart(world, 0));
+    with_corrupted_observation("handshake-refused", |world| restart(world, 0));
     let foreign = |world: &mut World| {
         let member = follower(world);
-        world.go_on(Act::ForeignPeer { member, for_us: 300 * MS })?;
+        world.continue_act(Act::ForeignPeer { member, for_us: 300 * MS })?;
         later(world, SECOND)
     };
-    seen("foreign-heard", foreign);
-    seen("foreign-lab", foreign);
-    seen("liar-heard", |world| world.go_on(Act::OldId { member: 0 }));
+    with_corrupted_observation("foreign-heard", foreign);
+    with_corrupted_observation("foreign-lab", foreign);
+    with_corrupted_observation("liar-heard", |world| world.continue_act(Act::OldId { member: 0 }));
 }
 
 fn directories() {
-    let other_cluster = |world: &mut World| world.go_on(Act::OtherClusterDir { member: 0 });
-    seen("cluster-id-untold", other_cluster);
-    seen("other-cluster-dir", other_cluster);
-    seen("refused-dir-changed", other_cluster);
-    by_hand("other-member-dir", |world, spoilt| {
+    let other_cluster = |world: &mut World| world.continue_act(Act::OtherClusterDir { member: 0 });
+    with_corrupted_observation("cluster-id-untold", other_cluster);
+    with_corrupted_observation("other-cluster-dir", other_cluster);
+    with_corrupted_observation("refused-dir-changed", other_cluster);
+    with_corrupted_world("other-member-dir", |world, spoilt| {
         if spoilt {
             // Make the other member's directory a copy of this member's own.
             world.slots[1].disk = world.slots[0].disk.fork();
         }
-        world.go_on(Act::OtherMemberDir { member: 0, of: 1 })
+        world.continue_act(Act::OtherMemberDir { member: 0, of: 1 })
     });
-    by_hand("older-store", |world, spoilt| {
-        world.go_on(Act::OlderStore { member: 0 })?;
+    with_corrupted_world("older-store", |world, spoilt| {
+        world.continue_act(Act::OlderStore { member: 0 })?;
         later(world, 500 * MS)?;
         if spoilt {
             // Zero the older copy, so that it is not a valid store.
             let older = &world.chaos.older[&0];
-            let len = older.contents(STORE).expect("it had one").len();
+            let len = older.contents(STORE).expect("the copy has a store").len();
             older.overwrite(STORE, 0, &vec![0; len]);
         }
-        world.go_on(Act::OlderStore { member: 0 })
+        world.continue_act(Act::OlderStore { member: 0 })
     });
 }
 
 fn restores() {
     let restored = |world: &mut World| {
         // The draw selects the source: a data directory, a store file or a live copy.
-        (0..6).try_for_each(|draw| world.go_on(Act::Restored { survivor: 0, draw }))
+        (0..6).try_for_each(|draw| world.continue_act(Act::Restored { survivor: 0, draw }))
     };
-    by_hand("restore", |world, spoilt| {
+    with_corrupted_world("restore", |world, spoilt| {
         if spoilt {
             empty_store(world, 0);
         }
         restored(world)
     });
-    seen("restored-content", restored);
-    seen("older-copy", restored);
-    seen("differs-unnoticed", restored);
-    by_hand("stand-alone", |world, spoilt| {
+    with_corrupted_observation("restored-content", restored);
+    with_corrupted_observation("older-copy", restored);
+    with_corrupted_observation("differs-unnoticed", restored);
+    with_corrupted_world("stand-alone", |world, spoilt| {
         world.power_off(0);
         if spoilt {
             empty_store(world, 0);
         }
-        world.force(0, None)
+        world.convert_directory(0, None)
     });
-    seen("not-alone", |world| {
+    with_corrupted_observation("not-alone", |world| {
         Rc::make_mut(&mut world.plan).faults.insert(Fault::StandAlone, true);
-        world.go_on_alone()
+        world.force_new_cluster()
     });
-    seen("restore-no-service", restored);
+    with_corrupted_observation("restore-no-service", restored);
 }
 
-fn room() {
-    seen("over-quota", |world| {
+fn space_and_idle() {
+    with_corrupted_observation("over-quota", |world| {
         Rc::make_mut(&mut world.plan).quota_bytes = 64 << 20;
-        world.keeps_to_quota(0)
+        world.check_quota(0)
     });
-    by_hand("defragments-twice", |world, spoilt| {
+    with_corrupted_world("defragments-twice", |world, spoilt| {
         if spoilt {
             world.live(0).member.state.applier.defragment();
         }
         world.perform(0, vec![Effect::State(StateJob::Defragment)])
     });
-    by_hand("told-too-early", |world, spoilt| {
+    with_corrupted_world("told-too-early", |world, spoilt| {
         let index = LogIndex(if spoilt { u64::MAX } else { 1 });
         let answer = Ok(node::Answer::Root { reply: RootReply::Done, index });
         world.perform(0, vec![Effect::Answer { token: Token(u64::MAX >> 1), answer }])
     });
     for rule in ["restless", "calm-election"] {
-        seen(rule, |world| {
+        with_corrupted_observation(rule, |world| {
             for slot in world.slots.iter_mut().filter_map(|slot| slot.live.as_mut()) {
                 slot.member.state.bounds.idle_ms = 100;
             }
-            world.calls.are_over = true;
+            world.calls.are_stopped = true;
             world.settle()?;
-            world.rests()
+            world.check_idle_cluster()
         });
     }
     for rule in ["copy-dropped", "misplaced"] {
-        seen(rule, |world| {
+        with_corrupted_observation(rule, |world| {
             Rc::make_mut(&mut world.plan).faults.insert(Fault::GroupMove, true);
             world.place_first();
             calm(world)?;
-            world.moves_end()
+            world.wait_for_placement()
         });
     }
     let never = [("sleepless", (u32::MAX, 1)), ("overslept", (1, 0))];
     for (rule, never) in never {
-        collected(rule, |spoilt| {
+        run_self_test(rule, |spoilt| {
             let world = &mut small_with(|plan| {
                 plan.groups = 2;
                 plan.watch.watchers = 0;
                 (plan.rest_ticks, plan.woken_per_tick) = if spoilt { never } else { (1, 1) };
             });
             calm(world)?;
-            world.rests()?;
-            world.resting_leader_dies()
+            world.check_idle_cluster()?;
+            world.crash_quiescent_leader()
         });
     }
-    by_hand("alarm-stays", |world, spoilt| {
+    with_corrupted_world("alarm-stays", |world, spoilt| {
         let member = world.slots[0].node;
         let (action, kind) = (AlarmAction::Activate, Some(AlarmKind::NoSpace));
         let alarm = Command::Alarm(AlarmRequest { action, member, kind });
@@ -456,13 +456,13 @@ fn room() {
         // A member that gets no ticks never checks whether it can clear the alarm.
         let until_us = if spoilt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
-        world.alarms_end(G, SECOND)
+        world.check_alarms_clear(G, SECOND)
     });
-    by_hand("room-refused", |world, spoilt| {
+    with_corrupted_world("room-refused", |world, spoilt| {
         for m in 0..if spoilt { 2 } else { 0 } {
             world.slots[m].paused_until_us = u64::MAX;
         }
-        world.lets_in(G, 3 * SECOND)
+        world.check_accepts_put(G, 3 * SECOND)
     });
 }
 
@@ -472,29 +472,29 @@ fn service() {
             world.slots[m].paused_until_us = u64::MAX;
         }
     };
-    by_hand("no-service", |world, spoilt| {
+    with_corrupted_world("no-service", |world, spoilt| {
         still(world, 0..if spoilt { 2 } else { 0 });
-        world.takes_writes(world.bound_us())
+        world.check_accepts_writes(world.bound_us())
     });
-    seen("suspended-served", |world| later(world, SECOND));
-    by_hand("not-converged", |world, spoilt| {
+    with_corrupted_observation("suspended-served", |world| later(world, SECOND));
+    with_corrupted_world("not-converged", |world, spoilt| {
         still(world, 0..usize::from(spoilt));
         calm(world)
     });
-    by_hand("lease-late", |world, spoilt| {
+    with_corrupted_world("lease-late", |world, spoilt| {
         let grant = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 2 };
         world.start_call(0, G, Call::Write(grant));
         later(world, SECOND)?;
-        world.calls.are_over = true;
+        world.calls.are_stopped = true;
         // A member that gets no ticks never expires a lease.
         let until_us = if spoilt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
-        world.wait_for_leases_to_run_out()
+        world.wait_for_lease_expiry()
     });
-    seen("watch-feed", |world| later(world, SECOND));
-    seen("watch-stalled", |world| {
+    with_corrupted_observation("watch-feed", |world| later(world, SECOND));
+    with_corrupted_observation("watch-stalled", |world| {
         later(world, SECOND)?;
-        world.calls.are_over = true;
+        world.calls.are_stopped = true;
         world.watchers_catch_up(3 * SECOND)
     });
 }

@@ -79,7 +79,7 @@ impl World {
             }
             let at = self.slots[m].restart_at_us.max(self.now_us + self.plan.tick_us);
             self.stop_process(m);
-            self.plan_restart(m, at);
+            self.schedule_restart(m, at);
             return true;
         }
         false
@@ -102,7 +102,7 @@ impl World {
     /// May schedule a power failure during the creation of the data directory, in seeds with
     /// `crash-in-write`. Creation takes about thirty operations and happens once per member, so
     /// other crashes would rarely hit it.
-    pub fn power_may_fail_at_birth(&mut self, m: usize) {
+    pub fn maybe_crash_at_creation(&mut self, m: usize) {
         let mut rng = self.plan.stream(&format!("birth-{m}"));
         if self.plan.on(Fault::CrashInWrite) && rng.chance(1, 2) {
             self.report.faults.fired(Fault::CrashInWrite);
@@ -113,9 +113,9 @@ impl World {
 
     /// May schedule another power failure during the next start, which cleans up after an
     /// interrupted one.
-    pub(super) fn power_may_fail_again(&mut self, m: usize) {
-        let disturbed = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
-        if disturbed && self.chaos.details.chance(1, 2) {
+    pub(super) fn maybe_crash_next_start(&mut self, m: usize) {
+        let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
+        if in_fault_phase && self.chaos.details.chance(1, 2) {
             self.report.faults.fired(Fault::CrashInWrite);
             self.slots[m].sabotaged = Some(Fault::CrashInWrite);
             let after = 1 + self.chaos.details.below(30);
@@ -124,10 +124,10 @@ impl World {
     }
 
     /// Encodes the active faults for coverage.
-    pub(super) fn disturbed(&self) -> u64 {
+    pub(super) fn fault_bits(&self) -> u64 {
         let phase = self.service.phase.map_or(0, |p| 1 + p as u64);
         let paused = self.slots.iter().filter(|s| s.paused_until_us > self.now_us).count().min(1);
-        self.net.disturbed(self.slots.len()) | phase << 4 | (paused as u64) << 8
+        self.net.fault_bits(self.slots.len()) | phase << 4 | (paused as u64) << 8
     }
 
     /// Crashes the disk with the crash point's mode. This also ends the fault phase soon, because

@@ -11,7 +11,7 @@ use quorate::types::GroupId;
 use quorate::types::prng::Prng;
 
 /// Maximum number of characters of a call's description on a tape.
-const SAID_MAX: usize = 160;
+const DESCRIPTION_CHARS_MAX: usize = 160;
 
 pub struct Decisions {
     /// The tape being replayed, if any.
@@ -27,7 +27,7 @@ pub struct Decisions {
 
 impl World {
     /// Schedules the nemesis' next round, after `after_us` or at the time that the tape gives.
-    pub(super) fn plan_act(&mut self, after_us: u64) {
+    pub(super) fn schedule_act(&mut self, after_us: u64) {
         match &self.decisions.script {
             None => self.after(after_us, Event::Nemesis),
             Some(script) => {
@@ -43,13 +43,13 @@ impl World {
     pub fn next_act(&mut self) -> Option<(u64, Act)> {
         if let Some(script) = &mut self.decisions.script {
             let act = script.acts.pop_front().map(|(_, word, act)| (word, act));
-            self.plan_act(0);
+            self.schedule_act(0);
             return act;
         }
         let plan = self.plan.clone();
         let word = self.chaos.nemesis.turn();
         let gap = self.chaos.nemesis.gap_us(&plan);
-        self.plan_act(gap);
+        self.schedule_act(gap);
         self.chaos.nemesis.next(&plan, self.slots.len()).map(|act| (word, act))
     }
 
@@ -65,7 +65,7 @@ impl World {
 
     /// Schedules client `c`'s next call after `think_us`, or at the time that the tape gives. A
     /// client with no calls left on the tape waits until the fault phase ends.
-    pub(super) fn plan_ask(&mut self, c: usize, think_us: u64) {
+    pub(super) fn schedule_call(&mut self, c: usize, think_us: u64) {
         // After the healing, cap the think time. Slow clients could otherwise leave a group without
         // calls until the liveness bound has passed.
         let after_healing = !self.chaos.is_on && self.now_us > 0;
@@ -98,22 +98,22 @@ impl World {
         if self.chaos.is_on
             && let Some(script) = &mut self.decisions.script
         {
-            let Some(told) = script.calls.get_mut(&c).and_then(|calls| calls.pop_front()) else {
+            let Some(scripted) = script.calls.get_mut(&c).and_then(|calls| calls.pop_front()) else {
                 // The fault phase is lasting longer than planned, so try again later.
-                self.plan_ask(c, MS);
+                self.schedule_call(c, MS);
                 return None;
             };
             let client = &mut self.clients[c];
-            client.turn(Some((told.nth, told.word)), true);
-            client.member = told.to.min(self.slots.len() - 1);
-            return Some(client.next_call(&plan, &groups, Some(GroupId(told.group))));
+            client.turn(Some((scripted.nth, scripted.word)), true);
+            client.member = scripted.to.min(self.slots.len() - 1);
+            return Some(client.next_call(&plan, &groups, Some(GroupId(scripted.group))));
         }
         let acting = self.chaos.is_on;
         let client = &mut self.clients[c];
         let (nth, word) = client.turn(None, acting);
         let (to, (group, call)) = (client.member, client.next_call(&plan, &groups, None));
         if acting && let Some(decided) = &mut self.decisions.kept {
-            let said: String = format!("{call:?}").chars().take(SAID_MAX).collect();
+            let said: String = format!("{call:?}").chars().take(DESCRIPTION_CHARS_MAX).collect();
             decided.push(Decision::Call(CallDecision {
                 at_us: self.now_us,
                 client: c,

@@ -21,7 +21,7 @@ pub struct Way {
     pub receiver: Process,
     pub copy: Option<Fault>,
     /// The message's ID in the trace.
-    pub told: u64,
+    pub trace_id: u64,
     /// The connection on which the frame was sent.
     pub stream: u64,
     /// The sender's incarnation, and whether its disk had been wiped.

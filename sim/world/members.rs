@@ -5,7 +5,7 @@ use super::clock;
 use super::event::Event;
 use super::slot::{Condition, Gone};
 use crate::ages;
-use crate::coverage::Facet;
+use crate::coverage::CoverageSample;
 use crate::effects::Moment;
 use crate::faults::Fault;
 use crate::member::{Live, Work};
@@ -44,7 +44,7 @@ impl World {
     }
     /// Returns the slot index of member `node` of `cluster`.
     pub fn index_of(&self, cluster: ClusterId, node: NodeId) -> Option<usize> {
-        self.slots.iter().position(|s| s.node == node && s.birth.cluster == cluster)
+        self.slots.iter().position(|s| s.node == node && s.setup.cluster == cluster)
     }
 
     /// Starts the member's process on whatever its disk holds.
@@ -54,9 +54,9 @@ impl World {
         let process = self.processes;
         let slot = &mut self.slots[m];
         slot.process = process;
-        slot.born_us = self.now_us;
+        slot.started_us = self.now_us;
         slot.paused_until_us = 0;
-        (slot.clock_stopped_at_us, slot.clock_stood_us) = (None, 0);
+        (slot.clock_stopped_at_us, slot.clock_stopped_total_us) = (None, 0);
         slot.rolling = false;
         slot.stalled_until_us = 0;
         slot.log_stalled_until_us = 0;
@@ -64,7 +64,7 @@ impl World {
         slot.stall_us = None;
         slot.starved_until_us = 0;
         slot.parked.clear();
-        self.net.reborn(m);
+        self.net.clear_connection_faults(m);
         let slot = &mut self.slots[m];
         slot.reads.clear();
         slot.readings.clear();
@@ -77,7 +77,7 @@ impl World {
         }
         self.step(m, Moment::Boot);
         let slot = &mut self.slots[m];
-        let booted = Live::boot(&self.plan, &slot.birth, slot.incarnation, &slot.disk, process);
+        let booted = Live::boot(&self.plan, &slot.setup, slot.incarnation, &slot.disk, process);
         self.report.effects.drain(m, &slot.disk);
         let (live, found) = match booted {
             Ok(booted) => booted,
@@ -112,22 +112,22 @@ impl World {
         );
         let found = found.logs;
         for (group, log) in &found {
-            let Some(said) = self.live(m).said(*group) else { continue };
+            let Some(raft_state) = self.live(m).raft_state(*group) else { continue };
             // A sole voter campaigns immediately, so its own vote may not be on disk yet.
-            let alone = said.conf.voters == [node] && !said.conf.is_joint();
-            let campaigns = alone && (said.term, said.vote) == (log.hard.term.next(), node);
+            let alone = raft_state.conf.voters == [node] && !raft_state.conf.is_joint();
+            let campaigns = alone && (raft_state.term, raft_state.vote) == (log.hard.term.next(), node);
             ensure!(
-                said.last == log.last()
-                    && (campaigns || (said.term, said.vote) == (log.hard.term, log.hard.vote)),
+                raft_state.last == log.last()
+                    && (campaigns || (raft_state.term, raft_state.vote) == (log.hard.term, log.hard.vote)),
                 "recovered-not-durable",
-                "member {m} group {group} starts with {said:?}; a power failure would leave the \
+                "member {m} group {group} starts with {raft_state:?}; a power failure would leave the \
                  log to {} and {:?}",
                 log.last(),
                 log.hard
             );
         }
         if !wiped {
-            self.judges.safety.on_recovered(node, found)?;
+            self.checkers.safety.on_recovered(node, found)?;
         }
         self.after(1 + (process * 7_919) % self.plan.tick_us, Event::Tick { m, p: process });
         if self.plan.watch.watchers > 0 {
@@ -147,10 +147,10 @@ impl World {
         slot.readings.clear();
         slot.crash_in_effects = 0;
         slot.crash_at_pair = None;
-        let disturbed = self.disturbed();
+        let fault_bits = self.fault_bits();
         for group in self.groups() {
             let members = self.slots.len();
-            self.report.coverage.step(group, m, members, Facet::default(), disturbed);
+            self.report.coverage.step(group, m, members, CoverageSample::default(), fault_bits);
         }
         // Connected peers notice the closed connection, unless the link is cut.
         let node = self.slots[m].node;
@@ -161,7 +161,7 @@ impl World {
                 && !self.net.vanished(self.now_us, m)
             {
                 self.net.notices_break(m, other, self.now_us + 500);
-                self.tell_after(500, other, Action::PeerDown { peer: node });
+                self.deliver_after(500, other, Action::PeerDown { peer: node });
             }
         }
         self.break_streams(m, None);
@@ -184,8 +184,8 @@ impl World {
         if turn_us == 0 {
             return self.end_turn(m);
         }
-        if !live.turn_due {
-            live.turn_due = true;
+        if !live.is_iteration_end_due {
+            live.is_iteration_end_due = true;
             let p = self.slots[m].process;
             self.after(turn_us, Event::Work { m, p, work: Work::Turn });
         }
@@ -205,7 +205,7 @@ impl World {
 
     /// Checks a member's replicas: those in `stepped`, or all of them if it is `None`.
     fn inspect(&mut self, m: usize, stepped: Option<&BTreeMap<GroupId, Stepped>>) -> Checked {
-        self.tell_state(m);
+        self.trace_state(m);
         let slot = &self.slots[m];
         let Some(live) = &slot.live else { return Ok(()) };
         ensure!(
@@ -223,12 +223,12 @@ impl World {
         let mut filled = true;
         for group in live.member.core.group_ids() {
             if stepped.is_none_or(|stepped| stepped.contains_key(&group))
-                && let Some((said, facet)) = live.said_and_facet(group)
+                && let Some((raft_state, sample)) = live.raft_state_and_sample(group)
             {
-                filled &= !said.conf.voters.is_empty();
-                self.judges.safety.on_status(slot.process, slot.node, group, &said)?;
-                if self.report.coverage.is_news(group, m, facet) {
-                    self.report.coverage.step(group, m, self.slots.len(), facet, self.disturbed());
+                filled &= !raft_state.conf.voters.is_empty();
+                self.checkers.safety.on_status(slot.process, slot.node, group, &raft_state)?;
+                if self.report.coverage.has_changed(group, m, sample) {
+                    self.report.coverage.step(group, m, self.slots.len(), sample, self.fault_bits());
                 }
             }
         }
@@ -249,32 +249,32 @@ impl World {
                 return Ok(());
             }
             if let Effect::Stop(reason) = effect {
-                self.kick(m);
+                self.schedule_workers(m);
                 return self.stopped(m, reason);
             }
-            self.act_on(m, effect)?;
+            self.perform_effect(m, effect)?;
             // Serving a response may have hit damage on the disk and stopped the member.
             if self.slots[m].live.is_none() {
                 return Ok(());
             }
         }
-        self.kick(m);
+        self.schedule_workers(m);
         let _ = self.crashes_at_end(m);
         Ok(())
     }
 
-    fn act_on(&mut self, m: usize, effect: Effect) -> Checked {
+    fn perform_effect(&mut self, m: usize, effect: Effect) -> Checked {
         let node = self.slots[m].node;
         match &effect {
             Effect::Log(LogJob::Write(batch)) => {
                 for record in &batch.batch.records {
                     if let Record::Append { group, entries } = record {
-                        self.judges.safety.on_append(node, *group, entries)?;
+                        self.checkers.safety.on_append(node, *group, entries)?;
                         self.changes_proposed(m, *group, entries);
                     }
                 }
             }
-            Effect::State(StateJob::Apply(job)) => self.commits(m, job)?,
+            Effect::State(StateJob::Apply(job)) => self.on_apply_job(m, job)?,
             Effect::State(StateJob::Defragment) => ensure!(
                 !self.live(m).applier().is_asked_to_defragment(),
                 "defragments-twice",
@@ -295,7 +295,7 @@ impl World {
         let outside = match effect {
             // The core receives the action after a short delay.
             Effect::Core(action) => {
-                self.tell(m, action);
+                self.deliver(m, action);
                 None
             }
             effect => self.live(m).member.take(effect),
@@ -309,7 +309,7 @@ impl World {
                 self.after(0, Event::Bulk { m, p, to, message: Box::new(message) });
             }
             Some(Effect::Answer { token, answer }) => {
-                self.is_done(m, token, &answer)?;
+                self.check_not_too_early(m, token, &answer)?;
                 self.answered(m, token, answer)?;
             }
             Some(Effect::Tokens { group, applied, changes }) => {
@@ -317,12 +317,12 @@ impl World {
                 self.live(m).follow_tokens(group, applied, changes, now_ms);
             }
             Some(Effect::Events { group, events }) => {
-                self.live(m).tell_watchers(group, events);
+                self.live(m).publish_to_watchers(group, events);
             }
             Some(Effect::Wake(group)) => self.pump_group(m, group)?,
             Some(Effect::Roles { roles, .. }) => {
                 for soft in roles.iter().filter(|soft| soft.role == Role::Leader) {
-                    self.say_again(m, soft.group);
+                    self.replay_held_copies(m, soft.group);
                     if self.chaos.transfer == Some((soft.group, m)) {
                         self.chaos.transfer = None;
                         self.report.faults.mattered(Fault::Transfer);
@@ -344,7 +344,7 @@ impl World {
                 self.note(|| format!("{m} refuses {peer}: {refusal:?}"));
                 self.disconnect(m, peer);
             }
-            Some(Effect::Tell(told)) => self.told(m, &told)?,
+            Some(Effect::Tell(event)) => self.on_log_event(m, &event)?,
             Some(other) => unreachable!("{other:?} is acted on elsewhere"),
         }
         Ok(())
@@ -352,16 +352,16 @@ impl World {
 
     /// Checks that a response is not sent too early. A write must have been published to watchers,
     /// and the core must have acted on an alarm or a change of the root state.
-    fn is_done(&mut self, m: usize, token: Token, answer: &Result<Answer, ApiError>) -> Checked {
+    fn check_not_too_early(&mut self, m: usize, token: Token, answer: &Result<Answer, ApiError>) -> Checked {
         if let Ok(Answer::Applied { revision, .. }) = answer
             && let Some(group) = self.group_of_call(token.0)
-            && let Some(room) = self.live(m).room(group)
+            && let Some(watch_hub) = self.live(m).watch_hub(group)
         {
-            let told = room.revision();
+            let published = watch_hub.revision();
             ensure!(
-                told >= *revision,
+                published >= *revision,
                 "told-too-early",
-                "member {m} answers {answer:?}, and its watchers are told up to {told}"
+                "member {m} answers {answer:?}, and its watchers are told up to {published}"
             );
         }
         let (index, group) = match answer {
@@ -383,22 +383,22 @@ impl World {
     }
 
     fn disconnect(&mut self, m: usize, peer: NodeId) {
-        if let Some(other) = self.index_of(self.slots[m].birth.cluster, peer) {
+        if let Some(other) = self.index_of(self.slots[m].setup.cluster, peer) {
             self.net.disconnect(m, other);
         }
     }
 
     /// Checks the committed entries of an apply job, and applies the new ones to the model.
-    fn commits(&mut self, m: usize, job: &ApplyJob) -> Checked {
+    fn on_apply_job(&mut self, m: usize, job: &ApplyJob) -> Checked {
         let node = self.slots[m].node;
         if self.slots[m].wiped {
             return broken!("wiped-applies", format!("{node} was wiped and applies entries"));
         }
         self.check_entries(m, job)?;
         // A group that is being dropped has no status.
-        let said = self.live(m).said(job.group);
-        let term = said.map_or(Term(u64::MAX), |said| said.term);
-        for entry in self.judges.safety.on_apply(node, job.group, term, &job.entries)? {
+        let raft_state = self.live(m).raft_state(job.group);
+        let term = raft_state.map_or(Term(u64::MAX), |raft_state| raft_state.term);
+        for entry in self.checkers.safety.on_apply(node, job.group, term, &job.entries)? {
             let proposal = match entry.kind {
                 EntryKind::Command => decode_proposal(&entry.data).ok(),
                 _ => None,
@@ -407,16 +407,16 @@ impl World {
             if let Some(AnyCommand::Keyspace(Command::Put(put))) =
                 proposal.as_ref().map(|p| &p.command)
             {
-                self.probe_met(job.group, &put.value, (true, false));
+                self.record_probe(job.group, &put.value, (true, false));
             }
-            let done = self.judges.history.commit(self.now_us, job.group, entry, proposal);
+            let done = self.checkers.history.commit(self.now_us, job.group, entry, proposal);
             let at = (entry.index, entry.term);
             self.report.trace.commit(self.now_us, m, job.group, at, || {
-                (words::entry(entry), self.judges.history.model(job.group).revision())
+                (words::entry(entry), self.checkers.history.model(job.group).revision())
             });
             done?;
-            let revision = self.judges.history.model(job.group).revision();
-            self.judges.ages.committed(self.now_us, job.group, revision);
+            let revision = self.checkers.history.model(job.group).revision();
+            self.checkers.ages.committed(self.now_us, job.group, revision);
         }
         Ok(())
     }
@@ -433,11 +433,11 @@ impl World {
         let kept = roots.iter().filter_map(|root| ages::kept_ms(&self.plan, root, group)).min();
         // The member's clock rounds down to whole milliseconds, so allow one less.
         let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
-        self.judges.ages.compacts(self.now_us, keep_us, group, progress.revision)
+        self.checkers.ages.compacts(self.now_us, keep_us, group, progress.revision)
     }
 
     /// Records an event that a Raft replica logs, and fails if it reports a bad message.
-    pub fn noted(&mut self, m: usize, group: GroupId, note: &Note) -> Checked {
+    pub fn on_raft_event(&mut self, m: usize, group: GroupId, note: &Note) -> Checked {
         // A wiped member may legitimately reject a late copy, because it has lost the entries that
         // the copy refers to.
         let is_bad = matches!(note, Note::BadMessage { .. });
@@ -454,9 +454,9 @@ impl World {
     /// Tells the nemesis of changes that a leader has just proposed.
     fn changes_proposed(&mut self, m: usize, group: GroupId, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
-            let said = self.slots[m].live.as_ref().and_then(|live| live.said(group));
-            if said.is_some_and(|said| said.is_leader && said.term == entry.term) {
-                self.change_is_proposed(m, group, (entry.index, entry.term));
+            let raft_state = self.slots[m].live.as_ref().and_then(|live| live.raft_state(group));
+            if raft_state.is_some_and(|raft_state| raft_state.is_leader && raft_state.term == entry.term) {
+                self.on_change_proposed(m, group, (entry.index, entry.term));
             }
         }
     }
@@ -476,13 +476,13 @@ impl World {
             self.report.faults.mattered(Fault::RollingRestart);
             self.slots[m].disk.kill_process();
             self.stop_process(m);
-            self.plan_restart(m, self.now_us + self.plan.tick_us);
+            self.schedule_restart(m, self.now_us + self.plan.tick_us);
             return Ok(());
         }
         // A wiped member may also learn from a late heartbeat, instead of a refusal, that it has
         // lost entries that it had acknowledged.
-        let told = matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
-        ensure!(wiped && told, "unwanted-stop", "member {m} stops by itself: {reason:?}");
+        let was_refused = matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
+        ensure!(wiped && was_refused, "unwanted-stop", "member {m} stops by itself: {reason:?}");
         self.report.faults.mattered(Fault::Wipe);
         self.stop_process(m);
         self.slots[m].condition = Condition::Gone(Gone::Wiped);
@@ -500,7 +500,7 @@ impl World {
     }
 
     /// Schedules the next step of every idle worker that has work.
-    pub fn kick(&mut self, m: usize) {
+    pub fn schedule_workers(&mut self, m: usize) {
         let p = self.slots[m].process;
         let now_ms = self.slots[m].now_ms(self.now_us);
         let (write_us, sync_us) = (self.plan.write_us, self.plan.sync_us);
@@ -568,11 +568,11 @@ impl World {
             _ => self.crash_disk(m),
         }
         if doing == "boot" && fault == Fault::CrashInWrite && !at_point {
-            self.power_may_fail_again(m);
+            self.maybe_crash_next_start(m);
         }
         self.stop_process(m);
         let at = self.slots[m].restart_at_us.max(self.now_us + MS);
-        self.plan_restart(m, at);
+        self.schedule_restart(m, at);
         Ok(())
     }
 }

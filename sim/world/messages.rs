@@ -28,7 +28,7 @@ pub struct Kept {
 impl World {
     pub(super) fn send(&mut self, from: usize, to: NodeId, message: NodeMessage) -> Checked {
         let node = self.slots[from].node;
-        let cluster = self.slots[from].birth.cluster;
+        let cluster = self.slots[from].setup.cluster;
         let Some(to) = self.index_of(cluster, to) else {
             return broken!("strange-address", format!("{node} sends to {to}"));
         };
@@ -40,7 +40,7 @@ impl World {
                     "{node} sends {message:?} to member {to}"
                 );
                 if !self.slots[from].wiped {
-                    self.judges.safety.on_send(node, message)?;
+                    self.checkers.safety.on_send(node, message)?;
                 }
             }
         }
@@ -48,16 +48,16 @@ impl World {
         let whole = self.report.trace.is_on().then(|| message.clone());
         let (kept, full) = self.net.sift(self.now_us, from, to, message, &mut self.report.faults);
         if full {
-            self.tell_after(200, from, Action::Unreachable { peer: self.slots[to].node });
+            self.deliver_after(200, from, Action::Unreachable { peer: self.slots[to].node });
         }
         if let Some(lost) = whole.and_then(|whole| without(whole, kept.as_ref())) {
-            self.told_lost(from, to, &Rc::new(lost), Fate::Sifted);
+            self.trace_lost(from, to, &Rc::new(lost), Fate::Sifted);
         }
         let Some(message) = kept else { return Ok(()) };
         let what = Rc::new(message);
         if !self.connect(from, to)? {
-            self.told_lost(from, to, &what, Fate::Unconnected);
-            self.tell_after(200, from, Action::Unreachable { peer: self.slots[to].node });
+            self.trace_lost(from, to, &what, Fate::Unconnected);
+            self.deliver_after(200, from, Action::Unreachable { peer: self.slots[to].node });
             return Ok(());
         }
         let receiver = self.slots[to].process;
@@ -78,14 +78,14 @@ impl World {
             other => return broken!("codec", format!("sent {what:?}, arrived {other:?}")),
         }
         if flights.iter().all(|flight| flight.copy.is_some()) {
-            let fault = self.net.trouble(from, to).unwrap_or(Fault::Drop);
-            self.told_lost(from, to, &what, Fate::Lost(fault));
+            let fault = self.net.active_fault(from, to).unwrap_or(Fault::Drop);
+            self.trace_lost(from, to, &what, Fate::Lost(fault));
         }
         for flight in flights {
             let what = what.clone();
             let (copy, stream, at) = (flight.copy, flight.stream, flight.arrives_us);
-            let told = self.report.trace.sent(self.now_us, (from, to), &what, copy, at);
-            let way = Way { from, to, receiver, copy, told, stream, sender, sent_by: p };
+            let trace_id = self.report.trace.sent(self.now_us, (from, to), &what, copy, at);
+            let way = Way { from, to, receiver, copy, trace_id, stream, sender, sent_by: p };
             if copy == Some(Fault::TurnReplay) {
                 self.keep(Kept { way, what, after_us: at - self.now_us });
             } else {
@@ -103,11 +103,11 @@ impl World {
         // Replace a random copy, so that some very old ones remain.
         let at = (copy.after_us % KEPT_MAX as u64) as usize;
         let gone = std::mem::replace(&mut kept[at], copy);
-        self.report.trace.met(gone.way.told, self.now_us, Fate::Lost(Fault::TurnReplay));
+        self.report.trace.met(gone.way.trace_id, self.now_us, Fate::Lost(Fault::TurnReplay));
     }
 
     /// Replays the held copies about `group` to member `m`, which has just become its leader.
-    pub(super) fn say_again(&mut self, m: usize, group: GroupId) {
+    pub(super) fn replay_held_copies(&mut self, m: usize, group: GroupId) {
         let Some(kept) = self.chaos.kept.get_mut(&m) else { return };
         let is_about = |copy: &Kept| match &*copy.what {
             NodeMessage::Raft(messages) => messages.iter().any(|message| message.group == group),
@@ -121,15 +121,15 @@ impl World {
     }
 
     /// Records in the trace a frame that was never sent.
-    fn told_lost(&mut self, from: usize, to: usize, what: &Rc<NodeMessage>, fate: Fate) {
-        let told = self.report.trace.sent(self.now_us, (from, to), what, None, self.now_us);
-        self.report.trace.met(told, self.now_us, fate);
+    fn trace_lost(&mut self, from: usize, to: usize, what: &Rc<NodeMessage>, fate: Fate) {
+        let trace_id = self.report.trace.sent(self.now_us, (from, to), what, None, self.now_us);
+        self.report.trace.met(trace_id, self.now_us, fate);
     }
 
     /// Returns whether a late copy could pass for a sign of life from a leader that is down,
     /// deposed or stalled on its disk. Seconds of such copies are indistinguishable from a live
     /// leader that cannot receive, so no other member would be elected.
-    fn speaks_for_nobody(&self, from: usize, sent_by: Process, what: &NodeMessage) -> bool {
+    fn is_from_stale_leader(&self, from: usize, sent_by: Process, what: &NodeMessage) -> bool {
         let slot = &self.slots[from];
         let Some(live) = slot.live.as_ref().filter(|_| slot.process == sent_by) else {
             return true;
@@ -141,20 +141,20 @@ impl World {
         let NodeMessage::Raft(messages) = what else { return false };
         messages.iter().any(|message| {
             matches!(message.body, MessageBody::Append { .. } | MessageBody::Heartbeat { .. })
-                || live.said(message.group).is_some_and(|now| message.term < now.term)
+                || live.raft_state(message.group).is_some_and(|now| message.term < now.term)
         })
     }
 
     pub(super) fn arrive(&mut self, way: Way, what: &Rc<NodeMessage>) -> Checked {
-        let Way { from, to, receiver, copy, told, stream, sender, sent_by } = way;
+        let Way { from, to, receiver, copy, trace_id, stream, sender, sent_by } = way;
         self.report.trace.word((from * SLOTS_MAX + to) as u64);
         let slot = &self.slots[to];
         if slot.live.is_none() {
-            self.report.trace.met(told, self.now_us, Fate::Down);
+            self.report.trace.met(trace_id, self.now_us, Fate::Down);
             if self.net.vanished(self.now_us, to) {
                 self.report.faults.mattered(Fault::HalfOpen);
             }
-            return self.stray(to, what);
+            return self.deliver_to_foreign(to, what);
         }
         let is_late = copy.is_some_and(Fault::is_late_copy);
         // A late copy arrives even if its connection was reset.
@@ -162,22 +162,22 @@ impl World {
             && (!is_late || !self.net.open(from, to))
         {
             self.report.faults.mattered(why);
-            self.report.trace.met(told, self.now_us, Fate::Lost(why));
+            self.report.trace.met(trace_id, self.now_us, Fate::Lost(why));
             return Ok(());
         }
         // A late copy may reach a new process, but not a wiped member, with which no peer would
         // connect.
         if (!is_late || slot.wiped) && receiver != slot.process {
-            self.report.trace.met(told, self.now_us, Fate::Reset);
+            self.report.trace.met(trace_id, self.now_us, Fate::Reset);
             return Ok(());
         }
         // Liveness is not promised while stale copies pose as a live leader, so drop them in
         // fault-free phases.
         if is_late
             && (self.service.phase.is_some() || !self.chaos.is_on)
-            && self.speaks_for_nobody(from, sent_by, what)
+            && self.is_from_stale_leader(from, sent_by, what)
         {
-            self.report.trace.met(told, self.now_us, Fate::Reset);
+            self.report.trace.met(trace_id, self.now_us, Fate::Reset);
             return Ok(());
         }
         if let Some(fault) = copy {
@@ -189,12 +189,12 @@ impl World {
                 format!("member {from} was wiped, {to} takes its message"),
             );
         }
-        self.report.trace.met(told, self.now_us, Fate::Arrived);
+        self.report.trace.met(trace_id, self.now_us, Fate::Arrived);
         if !self.is_understood(to, what)? {
             return Ok(());
         }
         if let NodeMessage::Raft(messages) = &**what {
-            self.questions_arrive(to, messages);
+            self.record_vote_requests(to, messages);
         }
         let action = Action::Frame {
             from: self.slots[from].node,
@@ -208,19 +208,19 @@ impl World {
 impl World {
     /// Records the vote requests in a frame with the end of the voter's log. That end is unknown if
     /// an earlier message in the frame may change it.
-    fn questions_arrive(&mut self, to: usize, messages: &[Message]) {
+    fn record_vote_requests(&mut self, to: usize, messages: &[Message]) {
         let slot = &self.slots[to];
         let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return };
         for (at, message) in messages.iter().enumerate() {
-            let is_question =
+            let is_vote_request =
                 matches!(message.body, MessageBody::Vote { .. } | MessageBody::PreVote { .. });
-            if !is_question || message.to != slot.node {
+            if !is_vote_request || message.to != slot.node {
                 continue;
             }
             let changed = messages[..at].iter().any(|before| before.group == message.group);
             let status = live.status(message.group).filter(|_| !changed);
             let own = status.map(|status| (status.last_term, status.last));
-            self.judges.safety.votes.on_question(own, message);
+            self.checkers.safety.votes.on_vote_request(own, message);
         }
     }
 }

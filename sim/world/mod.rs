@@ -46,7 +46,7 @@ use crate::seed;
 use crate::tape::Script;
 use crate::trace::Trace;
 use crate::workload::{Client, Promises};
-use calendar::Calendar;
+use calendar::EventQueue;
 use clients::Calls;
 use compare::HashKvs;
 use decisions::Decisions;
@@ -66,7 +66,7 @@ const BLACK_BOX_ONE_IN: u64 = 4;
 pub struct World {
     pub plan: Rc<Plan>,
     pub now_us: u64,
-    calendar: Calendar,
+    queue: EventQueue,
     pub slots: Vec<Slot>,
     pub processes: Process,
     pub net: Net,
@@ -75,13 +75,13 @@ pub struct World {
     pub watching: Watchers,
     pub chaos: Chaos,
     pub service: Service,
-    pub judges: Judges,
+    pub checkers: Checkers,
     pub decisions: Decisions,
     pub report: Report,
 }
 
 /// The checkers.
-pub struct Judges {
+pub struct Checkers {
     pub history: History,
     pub safety: Safety,
     pub promises: Promises,
@@ -103,23 +103,23 @@ pub struct Report {
 
 /// Runs one seed to its end.
 pub fn play(plan: Plan, job: &Job) -> Outcome {
-    play_world(World::new(plan, job))
+    run_world(World::new(plan, job))
 }
 
 /// Runs a seed with one response corrupted, as a canary.
 pub fn play_spoilt(plan: Plan) -> Outcome {
     let mut world = World::new(plan, &Job { verbose: true, ..Job::default() });
-    world.calls.spoils_a_reply = true;
-    play_world(world)
+    world.calls.corrupts_next_reply = true;
+    run_world(world)
 }
 
-fn play_world(mut world: World) -> Outcome {
+fn run_world(mut world: World) -> Outcome {
     let end = catch_unwind(AssertUnwindSafe(|| world.run()));
-    world.tell_standing();
+    world.trace_active_faults();
     let violation = match end {
         Ok(Ok(())) => None,
         Ok(Err(mut violation)) => {
-            world.second_opinion(&mut violation);
+            world.add_black_box_verdict(&mut violation);
             Some(violation)
         }
         Err(_) => Checked::err(broken!("panic", run::take_panic())),
@@ -138,12 +138,12 @@ fn play_world(mut world: World) -> Outcome {
         trace: world.report.trace.hash(),
         events: world.report.trace.events(),
         virtual_us: world.now_us,
-        acked: world.judges.history.acked(),
-        elections: world.judges.safety.elections,
+        acked: world.checkers.history.acked(),
+        elections: world.checkers.safety.elections,
         restarts: world.report.restarts,
         snapshots: world.report.snapshots,
         watched: world.watching.heard,
-        checked: world.judges.sampled,
+        checked: world.checkers.sampled,
         faults: world.report.faults.clone(),
         violation,
         lines,
@@ -169,7 +169,7 @@ impl World {
         }
         World {
             now_us: 0,
-            calendar: Calendar::default(),
+            queue: EventQueue::default(),
             slots,
             processes: 0,
             net: Net::new(&plan, script.as_ref(), job.record),
@@ -178,7 +178,7 @@ impl World {
             watching: Watchers::new(&plan),
             chaos: Chaos::new(&plan),
             service: Service::default(),
-            judges: Judges {
+            checkers: Checkers {
                 history,
                 safety: Safety::new(plan.groups, &founders),
                 promises: Promises::new(plan.drift_ppm()),
@@ -211,14 +211,14 @@ impl World {
         {
             self.report.trace.work_begins(self.now_us, *m, work.name());
         }
-        self.calendar.plan(at_us.max(self.now_us), event);
+        self.queue.push(at_us.max(self.now_us), event);
     }
     pub fn after(&mut self, delay_us: u64, event: Event) {
         self.at(self.now_us + delay_us, event);
     }
     /// Delivers `action` to the member's core after `delay_us`, if the same process is still
     /// running.
-    pub fn tell_after(&mut self, delay_us: u64, m: usize, action: Action) {
+    pub fn deliver_after(&mut self, delay_us: u64, m: usize, action: Action) {
         let p = self.slots[m].process;
         self.after(delay_us, Event::Tell { m, p, action: Box::new(action) });
     }
@@ -237,7 +237,7 @@ impl World {
     fn begin(&mut self) -> Checked {
         self.inherit()?;
         for m in 0..self.plan.members {
-            self.power_may_fail_at_birth(m);
+            self.maybe_crash_at_creation(m);
             self.boot(m)?;
         }
         // Any of the members may have lost power while starting.
@@ -248,7 +248,7 @@ impl World {
         self.chaos.roster.root = self.live(first).root();
         for c in 0..self.clients.len() {
             let think = self.clients[c].pause_us(&self.plan, 0);
-            self.plan_ask(c, think);
+            self.schedule_call(c, think);
         }
         self.start_watching();
         if self.plan.on(Fault::GroupMove) {
@@ -264,7 +264,7 @@ impl World {
         // Seeds whose first fault comes early still disrupt this.
         self.chaos.nemesis.turn();
         let gap = self.chaos.nemesis.gap_us(&self.plan);
-        self.plan_act(self.plan.election_us() * 3 + gap);
+        self.schedule_act(self.plan.election_us() * 3 + gap);
         self.chaos.is_on = true;
         self.start_upgrades();
         let mut end_us = self.plan.chaos_us;
@@ -281,23 +281,23 @@ impl World {
             self.run_to(end_us, |w| w.service.phase.is_some())?;
         }
         self.chaos.is_on = false;
-        self.go_on_alone()?;
+        self.force_new_cluster()?;
         self.finale()
     }
 
     /// Runs events until `end_us`.
     pub fn run_until(&mut self, end_us: u64) -> Checked {
-        while self.calendar.next_us().is_some_and(|at_us| at_us <= end_us) {
+        while self.queue.next_us().is_some_and(|at_us| at_us <= end_us) {
             self.next_event()?;
         }
         self.advance(end_us);
-        self.settle_noise();
+        self.reseed_noise();
         Ok(())
     }
 
     /// Reseeds the noise for code that runs between events. Otherwise the noise would depend on the
     /// previous event, which may be a nemesis round without an act, and a tape omits those.
-    fn settle_noise(&mut self) {
+    fn reseed_noise(&mut self) {
         self.decisions.noise =
             Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), u64::MAX));
     }
@@ -309,19 +309,19 @@ impl World {
         mut done: impl FnMut(&World) -> bool,
     ) -> Result<bool, Violation> {
         while !done(self) {
-            if self.calendar.next_us().is_none_or(|at_us| at_us > end_us) {
+            if self.queue.next_us().is_none_or(|at_us| at_us > end_us) {
                 self.advance(end_us);
-                self.settle_noise();
+                self.reseed_noise();
                 return Ok(done(self));
             }
             self.next_event()?;
         }
-        self.settle_noise();
+        self.reseed_noise();
         Ok(true)
     }
 
     fn next_event(&mut self) -> Checked {
-        let Some((at_us, event)) = self.calendar.take() else { return Ok(()) };
+        let Some((at_us, event)) = self.queue.pop() else { return Ok(()) };
         self.advance(at_us);
         let (kind, target) = event.place();
         if let Some((m, p)) = target {
@@ -337,7 +337,7 @@ impl World {
             },
             None => event,
         };
-        // A nemesis round counts as an event only if it produces an act (`disturb`).
+        // A nemesis round counts as an event only if it produces an act (`run_nemesis`).
         if kind != Event::NEMESIS {
             self.report.trace.event(self.now_us, kind);
         }
@@ -347,7 +347,7 @@ impl World {
         self.decisions.noise =
             Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), place));
         let done = self.event(event);
-        self.tell_standing();
+        self.trace_active_faults();
         done
     }
 
@@ -369,7 +369,7 @@ impl World {
                 }
                 self.act(m, Action::Tick { now_ms })?;
                 if self.is_removed(m) {
-                    self.dial_everybody(m)?;
+                    self.dial_all(m)?;
                 }
                 Ok(())
             }
@@ -391,8 +391,8 @@ impl World {
             Event::ReadOn { m, call, .. } => self.read_on(m, call),
             Event::Reply { c, call, answer } => self.reply(c, call, *answer),
             Event::GiveUp { c, call } => self.give_up(c, call),
-            Event::Nemesis => self.disturb(),
-            Event::Act { act } => self.go_on(act),
+            Event::Nemesis => self.run_nemesis(),
+            Event::Act { act } => self.continue_act(act),
             Event::Wake { m } => {
                 self.wake(m);
                 Ok(())

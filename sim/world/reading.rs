@@ -179,7 +179,7 @@ impl World {
                 let shown = reading.shown.take();
                 let answer = reading.answer();
                 if let Some((group, applied, caller)) = shown {
-                    self.judges.history.shown(group, applied, caller.as_ref(), &answer)?;
+                    self.checkers.history.shown(group, applied, caller.as_ref(), &answer)?;
                 }
                 self.answer(call, answer);
             }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 const IDLE_MS_MAX: u64 = 1_000;
 
 impl World {
-    pub fn rests(&mut self) -> Checked {
+    pub fn check_idle_cluster(&mut self) -> Checked {
         // A rolling restart may continue after the fault phase.
         let last_stop = self.now_us + 2 * self.plan.election_us() * self.slots.len() as u64;
         self.run_to(last_stop, |world| {
@@ -34,14 +34,14 @@ impl World {
         let idle_ms = |world: &World, m: usize| {
             let live = world.slots[m].live.as_ref();
             // A member that has found or suspects damage does no more background work.
-            let is_well = world.slots[m].damaged.is_none() && !world.is_removed(m);
-            live.filter(|_| is_well).map(|live| live.member.state.bounds.idle_ms)
+            let is_healthy = world.slots[m].damaged.is_none() && !world.is_removed(m);
+            live.filter(|_| is_healthy).map(|live| live.member.state.bounds.idle_ms)
         };
         let members: Vec<usize> = (0..self.slots.len())
             .filter(|m| idle_ms(self, *m).is_some_and(|ms| ms <= IDLE_MS_MAX))
             .collect();
         self.run_until(self.now_us + 2 * IDLE_MS_MAX * MS)?;
-        let rested = |world: &World| members.iter().all(|m| world.unrest(*m).is_none());
+        let rested = |world: &World| members.iter().all(|m| world.pending_work(*m).is_none());
         let mut left = u64::MAX;
         let is_done = loop {
             // Keep waiting while there is progress. With a tiny cache, every few removed versions
@@ -54,8 +54,8 @@ impl World {
                 break true;
             }
         };
-        let unrest = members.iter().find_map(|m| self.unrest(*m));
-        ensure!(is_done || unrest.is_none(), "restless", "{}", unrest.unwrap_or_default());
+        let pending_work = members.iter().find_map(|m| self.pending_work(*m));
+        ensure!(is_done || pending_work.is_none(), "restless", "{}", pending_work.unwrap_or_default());
         for &m in &members {
             // A busy WAL is checked when it finishes its work.
             let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
@@ -63,11 +63,11 @@ impl World {
                 self.check_log_length(m)?;
             }
         }
-        self.groups_rest()?;
+        self.check_groups_quiesce()?;
         let now = self.terms();
         // Leaders may change when a member that has just joined receives its share of the
         // keyspaces.
-        let is_new = self.slots.iter().any(|it| it.born_us + self.plan.election_us() > began_us);
+        let is_new = self.slots.iter().any(|it| it.started_us + self.plan.election_us() > began_us);
         ensure!(
             (now == terms || is_new || stops(self) != stops_before) && !is_spoilt("calm-election"),
             "calm-election",
@@ -86,19 +86,19 @@ impl World {
         (0..self.slots.len()).filter(is_awake).collect()
     }
 
-    fn groups_rest(&mut self) -> Checked {
+    fn check_groups_quiesce(&mut self) -> Checked {
         for group in self.groups().into_iter().skip(1) {
-            let rests =
+            let is_quiescent =
                 |world: &World| world.awake(group).is_empty() || !world.groups().contains(&group);
             // The group stays busy while leases are expiring or their remaining TTLs are being
             // checkpointed.
-            let leases = |world: &World| world.judges.history.model(group).leases_left();
+            let leases = |world: &World| world.checkers.history.model(group).leases_left();
             let mut left = leases(self);
-            while !self.run_to(self.now_us + self.bound_us(), rests)? && leases(self) < left {
+            while !self.run_to(self.now_us + self.bound_us(), is_quiescent)? && leases(self) < left {
                 left = leases(self);
             }
             ensure!(
-                rests(self),
+                is_quiescent(self),
                 "sleepless",
                 "group {group} stays awake on {:?}",
                 self.awake(group)
@@ -109,12 +109,12 @@ impl World {
 
     /// Cuts the power of a quiescent group's leader, if a quorum remains, and checks that the group
     /// elects a new one.
-    pub fn resting_leader_dies(&mut self) -> Checked {
+    pub fn crash_quiescent_leader(&mut self) -> Checked {
         let Some(&group) = self.groups().get(1) else { return Ok(()) };
         let Some(m) = self.leader_of(group) else { return Ok(()) };
-        let mut away = self.lost_for_ever();
+        let mut away = self.lost_voters();
         away.insert(self.slots[m].node);
-        if !self.bears(&away) {
+        if !self.has_quorum_without(&away) {
             return Ok(());
         }
         self.note(|| format!("{m} crashes while group {group} rests"));
@@ -128,7 +128,7 @@ impl World {
             "group {group} has no leader; awake on {:?}",
             self.awake(group)
         );
-        self.plan_restart(m, self.now_us + 1);
+        self.schedule_restart(m, self.now_us + 1);
         Ok(())
     }
 
@@ -143,7 +143,7 @@ impl World {
         let mut terms = BTreeMap::new();
         for live in self.slots.iter().filter_map(|slot| slot.live.as_ref()) {
             for group in live.group_ids() {
-                let term = live.said(group).map_or(Term::ZERO, |said| said.term);
+                let term = live.raft_state(group).map_or(Term::ZERO, |raft_state| raft_state.term);
                 let newest = terms.entry(group).or_insert(term);
                 *newest = term.max(*newest);
             }
@@ -152,7 +152,7 @@ impl World {
     }
 
     /// Describes the background work that member `m` has not finished, if any.
-    fn unrest(&self, m: usize) -> Option<String> {
+    fn pending_work(&self, m: usize) -> Option<String> {
         let slot = &self.slots[m];
         let live = slot.live.as_ref()?;
         let applier = live.applier();
@@ -168,7 +168,7 @@ impl World {
             return Some(format!("member {m} rests with a store of {:?}", applier.store().sizes()));
         }
         for (group, held) in live.versions() {
-            let wanted = self.judges.history.model(group).kept();
+            let wanted = self.checkers.history.model(group).kept();
             if held != wanted {
                 return Some(format!(
                     "member {m} group {group} holds {held} versions, and {wanted} can be asked for"

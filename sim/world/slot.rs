@@ -6,7 +6,7 @@ use crate::callers::Credential;
 use crate::effects::{Effects, Pair};
 use crate::faults::Fault;
 use crate::history::{Call, CallId};
-use crate::member::{Birth, CLUSTER, Live, Origin};
+use crate::member::{MemberSetup, CLUSTER, Live, Origin};
 use crate::plan::Plan;
 use crate::world::clock::Clock;
 use quorate::io::MemDisk;
@@ -50,28 +50,28 @@ pub struct Held {
 pub enum Step {
     /// Authenticate and authorize again, for example because the token's entry had not been
     /// applied.
-    Told(Credential),
+    Authorize(Credential),
     /// Serve the read on behalf of this caller.
     Read(Option<Caller>),
 }
 
 /// One member: its disk, its current process, and the faults that affect it.
 pub struct Slot {
-    pub birth: Birth,
+    pub setup: MemberSetup,
     pub node: NodeId,
     pub disk: MemDisk,
     pub incarnation: Incarnation,
     pub condition: Condition,
     pub process: Process,
     pub live: Option<Live>,
-    pub born_us: u64,
+    pub started_us: u64,
     /// The member's own clock, which differs from the world's.
     pub clock: Clock,
     pub paused_until_us: u64,
     /// When the clock stopped, if it is stopped during the current pause.
     pub clock_stopped_at_us: Option<u64>,
     /// Total time for which the clock has been stopped in this process.
-    pub clock_stood_us: u64,
+    pub clock_stopped_total_us: u64,
     pub paused_by: Fault,
     /// End of a stalled WAL sync that blocks the core.
     pub stalled_until_us: u64,
@@ -129,23 +129,23 @@ impl Slot {
     /// Creates the slot of an initial member of the cluster.
     pub fn founding(plan: &Plan, m: usize) -> Slot {
         let members = (0..plan.members).map(|o| (founder(o), vec![first_url(o)])).collect();
-        let birth = Birth {
+        let setup = MemberSetup {
             cluster: CLUSTER,
             node: founder(m),
             peer_urls: vec![first_url(m)],
             origin: Origin::New { members },
             binary: crate::chaos::first_binary(plan, m),
         };
-        Slot::new(plan, m, birth)
+        Slot::new(plan, m, setup)
     }
 
-    pub fn new(plan: &Plan, m: usize, birth: Birth) -> Slot {
+    pub fn new(plan: &Plan, m: usize, setup: MemberSetup) -> Slot {
         let mut ids = plan.stream("identities");
         for _ in 0..m {
             ids.next_u64();
         }
         Slot {
-            node: birth.node,
+            node: setup.node,
             disk: {
                 let disk = MemDisk::new(plan.seed.wrapping_mul(31).wrapping_add(m as u64));
                 Effects::watch(&disk);
@@ -155,11 +155,11 @@ impl Slot {
             condition: Condition::Down,
             process: 0,
             live: None,
-            born_us: 0,
+            started_us: 0,
             clock: Clock::new(plan, m),
             paused_until_us: 0,
             clock_stopped_at_us: None,
-            clock_stood_us: 0,
+            clock_stopped_total_us: 0,
             paused_by: Fault::Pause,
             stalled_until_us: 0,
             log_stalled_until_us: 0,
@@ -172,7 +172,7 @@ impl Slot {
             damaged: None,
             earlier: None,
             wiped: false,
-            settled: matches!(birth.origin, Origin::New { .. }),
+            settled: matches!(setup.origin, Origin::New { .. }),
             rolling: false,
             sabotaged: None,
             crash_in_effects: 0,
@@ -182,7 +182,7 @@ impl Slot {
             restart_due: false,
             reads: BTreeMap::new(),
             readings: BTreeMap::new(),
-            birth,
+            setup,
         }
     }
 

@@ -16,7 +16,7 @@ use quorate::node::lanes::store::{StoreJob, StoreStep};
 use quorate::types::GroupId;
 
 /// The member index that stands for the whole cluster.
-const EVERYBODY: usize = 255;
+const WHOLE_CLUSTER: usize = 255;
 
 impl World {
     /// Returns every fault that is currently active and observable. Each gets a bar in the
@@ -56,7 +56,7 @@ impl World {
         for m in self.chaos.foreign.keys() {
             out.push(one(Fault::ForeignPeer.name(), *m));
         }
-        for (from, to, fault) in self.net.troubles().filter(|t| t.0.max(t.1) < self.slots.len()) {
+        for (from, to, fault) in self.net.active_faults().filter(|t| t.0.max(t.1) < self.slots.len()) {
             out.push(Standing { name: fault.name(), from, to });
         }
         if let Some(phase) = self.service.phase {
@@ -65,12 +65,12 @@ impl World {
                 Phase::Loss => Fault::QuorumLoss.name(),
                 Phase::Resume => "resume",
             };
-            out.push(one(name, EVERYBODY));
+            out.push(one(name, WHOLE_CLUSTER));
         }
         out
     }
 
-    pub(super) fn tell_standing(&mut self) {
+    pub(super) fn trace_active_faults(&mut self) {
         if self.report.trace.is_on() {
             let now = self.standing();
             self.report.trace.standing(self.now_us, &now);
@@ -78,22 +78,22 @@ impl World {
     }
 
     fn row(&self, m: usize, group: GroupId) -> Option<Row> {
-        let said = self.slots[m].live.as_ref()?.status(group)?;
+        let raft_state = self.slots[m].live.as_ref()?.status(group)?;
         Some(Row {
-            role: said.role,
-            term: said.term,
-            vote: said.vote,
-            leader: said.leader,
-            start: said.start,
-            last: said.last,
-            persisted: said.persisted,
-            commit: said.commit,
-            applied: said.applied,
-            conf: said.conf,
+            role: raft_state.role,
+            term: raft_state.term,
+            vote: raft_state.vote,
+            leader: raft_state.leader,
+            start: raft_state.start,
+            last: raft_state.last,
+            persisted: raft_state.persisted,
+            commit: raft_state.commit,
+            applied: raft_state.applied,
+            conf: raft_state.conf,
         })
     }
 
-    pub(super) fn tell_state(&mut self, m: usize) {
+    pub(super) fn trace_state(&mut self, m: usize) {
         if !self.report.trace.is_on() {
             return;
         }
@@ -175,12 +175,12 @@ impl World {
                     condition,
                     row: self.row(m, group),
                     state: slot.live.as_ref().and_then(|l| l.state_hash(group)),
-                    log: self.judges.safety.log_on_disk(slot.node, group),
+                    log: self.checkers.safety.log_on_disk(slot.node, group),
                 });
             }
         }
         for group in self.groups() {
-            last.committed.push((group, self.judges.safety.log_committed(group)));
+            last.committed.push((group, self.checkers.safety.log_committed(group)));
         }
         last
     }

@@ -48,7 +48,7 @@ pub enum Watching {
         stream: u64,
         ask: Ask,
     },
-    Told {
+    Response {
         stream: u64,
         outs: Vec<WatchOut>,
     },
@@ -105,8 +105,8 @@ pub struct Stream {
     in_flight: usize,
     /// Arrival times of the latest request and the latest response, which later ones must not
     /// overtake.
-    asks_us: u64,
-    tells_us: u64,
+    last_request_us: u64,
+    last_response_us: u64,
     /// Whether the client has left the stream.
     left: bool,
     /// Requests that the member has deferred because the stream's send buffer is full.
@@ -129,10 +129,10 @@ impl World {
 
     pub(super) fn watching(&mut self, step: Watching) -> Checked {
         match step {
-            Watching::Think { w } => self.watcher_thinks(w),
+            Watching::Think { w } => self.run_watcher(w),
             Watching::Dial { w } => self.dial(w),
-            Watching::Asked { stream, ask } => return self.watch_asked(stream, ask),
-            Watching::Told { stream, outs } => return self.watch_told(stream, &outs),
+            Watching::Asked { stream, ask } => return self.on_watch_request(stream, ask),
+            Watching::Response { stream, outs } => return self.on_watch_response(stream, &outs),
             Watching::Denied { stream, asked } => self.watch_denied(stream, asked),
             Watching::Taken { stream } => return self.watch_taken(stream),
             Watching::Broken { stream } => self.watch_broken(stream),
@@ -141,33 +141,33 @@ impl World {
         Ok(())
     }
 
-    fn watcher_thinks(&mut self, w: usize) {
-        if self.calls.are_over {
+    fn run_watcher(&mut self, w: usize) {
+        if self.calls.are_stopped {
             return;
         }
         let think = self.watching.watchers[w].think_us();
         self.after(think, Event::Watching(Watching::Think { w }));
         let Some(stream) = self.watching.watchers[w].stream else { return };
-        let now = self.judges.history.model(self.watching.watchers[w].group).revision();
+        let now = self.checkers.history.model(self.watching.watchers[w].group).revision();
         match self.watching.watchers[w].next(now) {
             Next::Nothing => {}
             Next::Ask(ask) => self.send_ask(stream, ask),
             Next::Leave => {
-                self.tell_watcher(w, || format!("leaves stream {stream}"));
+                self.trace_watcher(w, || format!("leaves stream {stream}"));
                 self.leave(w, stream);
             }
         }
     }
 
     /// Adds a line to the watcher's row in the timeline. Watchers' rows follow the clients'.
-    fn tell_watcher(&mut self, w: usize, line: impl FnOnce() -> String) {
+    fn trace_watcher(&mut self, w: usize, line: impl FnOnce() -> String) {
         let lane = self.clients.len() + w;
         self.report.trace.client(self.now_us, lane, || format!("watcher {w} {}", line()));
     }
 
     /// Closes the client's end of a stream. The member's end may stay open for a while.
     fn leave(&mut self, w: usize, stream: u64) {
-        let known = self.members_known();
+        let known = self.current_members();
         self.watching.watchers[w].stream = None;
         self.watching.watchers[w].move_on(&known);
         if let Some(open) = self.watching.streams.get_mut(&stream) {
@@ -191,12 +191,12 @@ impl World {
             return self.dial_elsewhere(w);
         };
         let id = self.watching.next;
-        let Some(room) = live.room(group) else { return self.dial_elsewhere(w) };
-        let waker = room.open(StreamId(id), None, now_ms);
+        let Some(watch_hub) = live.watch_hub(group) else { return self.dial_elsewhere(w) };
+        let waker = watch_hub.open(StreamId(id), None, now_ms);
         self.watching.next += 1;
         let p = self.slots[m].process;
         let resumed = self.watching.watchers[w].resumes_at();
-        self.tell_watcher(w, || format!("stream {id} to {m} group {group}, from {resumed:?}"));
+        self.trace_watcher(w, || format!("stream {id} to {m} group {group}, from {resumed:?}"));
         let stream = Stream { w, m, p, group, waker, ..Stream::default() };
         self.watching.streams.insert(id, stream);
         for ask in self.watching.watchers[w].resume(id) {
@@ -210,7 +210,7 @@ impl World {
     }
 
     fn dial_elsewhere(&mut self, w: usize) {
-        let known = self.members_known();
+        let known = self.current_members();
         self.watching.watchers[w].move_on(&known);
         self.after(REDIAL_US, Event::Watching(Watching::Dial { w }));
     }
@@ -218,8 +218,8 @@ impl World {
     fn send_ask(&mut self, stream: u64, ask: Ask) {
         let delay = self.watching.travel.between(20, 800);
         let Some(open) = self.watching.streams.get_mut(&stream) else { return };
-        open.asks_us = open.asks_us.max(self.now_us + delay);
-        let at = open.asks_us;
+        open.last_request_us = open.last_request_us.max(self.now_us + delay);
+        let at = open.last_request_us;
         self.at(at, Event::Watching(Watching::Asked { stream, ask }));
     }
 
@@ -231,7 +231,7 @@ impl World {
         (slot.process == open.p && slot.live.is_some()).then_some((open.m, open.group))
     }
 
-    fn watch_asked(&mut self, stream: u64, ask: Ask) -> Checked {
+    fn on_watch_request(&mut self, stream: u64, ask: Ask) -> Checked {
         let Some((m, _)) = self.stream_member(stream) else { return Ok(()) };
         let event = Event::Watching(Watching::Asked { stream, ask });
         let Some(Event::Watching(Watching::Asked { ask, .. })) = self.park(m, event) else {
@@ -239,41 +239,41 @@ impl World {
         };
         self.report.trace.word(stream);
         self.report.trace.note(self.now_us, || format!("stream {stream} at {m}: {ask:?}"));
-        self.watching.streams.get_mut(&stream).expect("it was there").held.push_back(ask);
-        self.take_up_asks(stream)
+        self.watching.streams.get_mut(&stream).expect("the stream is open").held.push_back(ask);
+        self.handle_held_requests(stream)
     }
 
     /// Handles the stream's deferred requests until the hub reports that its buffer is full.
-    fn take_up_asks(&mut self, stream: u64) -> Checked {
+    fn handle_held_requests(&mut self, stream: u64) -> Checked {
         while let Some((m, group)) = self.stream_member(stream) {
-            let Some(room) = self.live(m).room(group) else { return Ok(()) };
-            if room.is_full(StreamId(stream)) {
+            let Some(watch_hub) = self.live(m).watch_hub(group) else { return Ok(()) };
+            if watch_hub.is_full(StreamId(stream)) {
                 return Ok(());
             }
             let Some(open) = self.watching.streams.get_mut(&stream) else { return Ok(()) };
             let Some(ask) = open.held.pop_front() else { return Ok(()) };
-            self.take_up(stream, m, group, ask)?;
+            self.handle_watch_request(stream, m, group, ask)?;
         }
         Ok(())
     }
 
-    fn take_up(&mut self, stream: u64, m: usize, group: GroupId, ask: Ask) -> Checked {
+    fn handle_watch_request(&mut self, stream: u64, m: usize, group: GroupId, ask: Ask) -> Checked {
         if let Ask::Create(request, asked) = &ask
             && !self.may_watch(m, group, stream, request)?
         {
             return self.deny(stream, *asked);
         }
-        let Some(room) = self.live(m).room(group) else { return Ok(()) };
+        let Some(watch_hub) = self.live(m).watch_hub(group) else { return Ok(()) };
         match ask {
             Ask::Create(request, _) => {
                 let past = request.start_revision > 0;
-                room.create(StreamId(stream), request);
+                watch_hub.create(StreamId(stream), request);
                 if past {
                     self.catch_up(m, group)?;
                 }
             }
-            Ask::Cancel(id) => room.cancel(StreamId(stream), id),
-            Ask::Progress => room.progress(StreamId(stream)),
+            Ask::Cancel(id) => watch_hub.cancel(StreamId(stream), id),
+            Ask::Progress => watch_hub.progress(StreamId(stream)),
         }
         self.pump_group(m, group)
     }
@@ -292,7 +292,7 @@ impl World {
             return Ok(true);
         }
         let by = self.watching.watchers[self.watching.streams[&stream].w].by.clone();
-        let caller = self.caller_of_today(m, group, &by);
+        let caller = self.certificate_caller(m, group, &by);
         let verdict =
             self.permits(m, group, caller.as_ref(), &Demand::Read(request.range.clone()))?;
         Ok(verdict.is_ok())
@@ -301,8 +301,8 @@ impl World {
     fn deny(&mut self, stream: u64, asked: Asked) -> Checked {
         let delay = self.watching.travel.between(20, 800);
         let Some(open) = self.watching.streams.get_mut(&stream) else { return Ok(()) };
-        open.tells_us = open.tells_us.max(self.now_us + delay);
-        let at_us = open.tells_us;
+        open.last_response_us = open.last_response_us.max(self.now_us + delay);
+        let at_us = open.last_response_us;
         self.at(at_us, Event::Watching(Watching::Denied { stream, asked }));
         Ok(())
     }
@@ -313,7 +313,7 @@ impl World {
         };
         if self.watching.watchers[w].stream == Some(stream) {
             self.report.trace.word(stream);
-            self.tell_watcher(w, || format!("stream {stream}: may not watch that"));
+            self.trace_watcher(w, || format!("stream {stream}: may not watch that"));
             self.watching.watchers[w].denied(asked);
         }
     }
@@ -323,10 +323,10 @@ impl World {
         let live = self.live(m);
         let Some(view) = live.view(group) else { return Ok(()) };
         for _ in 0..PASSES_MAX {
-            let Some(room) = live.room(group) else { return Ok(()) };
+            let Some(watch_hub) = live.watch_hub(group) else { return Ok(()) };
             let fed = match is_spoilt("watch-feed") {
                 true => Err(ReadError::Api(ApiError::Stopped)),
-                false => room.upkeep(&view, now_ms),
+                false => watch_hub.upkeep(&view, now_ms),
             };
             match fed {
                 Ok(true) => {}
@@ -342,15 +342,15 @@ impl World {
 
     /// Runs watch maintenance for all groups of a member, as production's maintenance task does.
     pub fn watch_upkeep(&mut self, m: usize) -> Checked {
-        for group in self.live(m).rooms() {
+        for group in self.live(m).watch_hubs() {
             self.catch_up(m, group)?;
             if self.slots[m].live.is_none() {
                 return Ok(());
             }
             self.pump_group(m, group)?;
             let bound = self.plan.watch.buffer_bytes + BUFFER_SLACK_BYTES;
-            let Some(room) = self.live(m).room(group) else { continue };
-            let counts = room.counts();
+            let Some(watch_hub) = self.live(m).watch_hub(group) else { continue };
+            let counts = watch_hub.counts();
             ensure!(
                 counts.buffered_bytes <= counts.streams * bound,
                 "unbounded",
@@ -382,7 +382,7 @@ impl World {
         let Some((m, group)) = self.stream_member(id) else { return Ok(()) };
         let (window, take) = (self.plan.watch.window, self.plan.watch.take_bytes);
         loop {
-            let stream = self.watching.streams.get_mut(&id).expect("it was there");
+            let stream = self.watching.streams.get_mut(&id).expect("the stream is open");
             if stream.in_flight >= window {
                 return Ok(());
             }
@@ -392,24 +392,24 @@ impl World {
                 }
                 stream.asleep = false;
             }
-            let Some(room) = self.slots[m].live.as_mut().and_then(|live| live.room(group)) else {
+            let Some(watch_hub) = self.slots[m].live.as_mut().and_then(|live| live.watch_hub(group)) else {
                 return Ok(());
             };
-            let outs = room.take(StreamId(id), take);
+            let outs = watch_hub.take(StreamId(id), take);
             if outs.is_empty() {
                 stream.asleep = true;
                 continue;
             }
-            handed_out(self.judges.history.model(group), &outs)?;
+            handed_out(self.checkers.history.model(group), &outs)?;
             stream.in_flight += 1;
             let delay = self.watching.travel.between(20, 800);
-            stream.tells_us = stream.tells_us.max(self.now_us + delay);
-            let at = stream.tells_us;
-            self.at(at, Event::Watching(Watching::Told { stream: id, outs }));
+            stream.last_response_us = stream.last_response_us.max(self.now_us + delay);
+            let at = stream.last_response_us;
+            self.at(at, Event::Watching(Watching::Response { stream: id, outs }));
         }
     }
 
-    fn watch_told(&mut self, id: u64, outs: &[WatchOut]) -> Checked {
+    fn on_watch_response(&mut self, id: u64, outs: &[WatchOut]) -> Checked {
         let Some(stream) = self.watching.streams.get(&id) else { return Ok(()) };
         let (w, group, left) = (stream.w, stream.group, stream.left);
         if left || self.watching.watchers[w].stream != Some(id) {
@@ -417,10 +417,10 @@ impl World {
         }
         self.report.trace.word(id);
         for out in outs {
-            self.tell_watcher(w, || format!("stream {id}: {}", words::watched(out)));
+            self.trace_watcher(w, || format!("stream {id}: {}", words::watched(out)));
         }
         let mut again = Vec::new();
-        let model = self.judges.history.model(group);
+        let model = self.checkers.history.model(group);
         for out in outs {
             let heard = self.watching.watchers[w].hear(model, out, &mut again)?;
             self.watching.heard.add(heard);
@@ -428,7 +428,7 @@ impl World {
         for ask in again {
             self.send_ask(id, ask);
         }
-        let delay = self.watching.watchers[w].read_us(self.calls.are_over)
+        let delay = self.watching.watchers[w].read_us(self.calls.are_stopped)
             + self.watching.travel.between(20, 800);
         self.after(delay, Event::Watching(Watching::Taken { stream: id }));
         Ok(())
@@ -439,10 +439,10 @@ impl World {
         if self.park(m, Event::Watching(Watching::Taken { stream: id })).is_none() {
             return Ok(());
         }
-        let stream = self.watching.streams.get_mut(&id).expect("it was there");
+        let stream = self.watching.streams.get_mut(&id).expect("the stream is open");
         stream.in_flight = stream.in_flight.saturating_sub(1);
         self.pump(id)?;
-        self.take_up_asks(id)
+        self.handle_held_requests(id)
     }
 
     /// Breaks the streams of a member whose process has ended, or only those of the group `of`.
@@ -468,26 +468,26 @@ impl World {
         let Some(open) = self.watching.streams.get(&stream) else { return };
         let w = open.w;
         if self.watching.watchers[w].stream == Some(stream) {
-            self.tell_watcher(w, || format!("stream {stream} is broken"));
+            self.trace_watcher(w, || format!("stream {stream} is broken"));
             self.leave(w, stream);
         }
     }
 
     fn watch_closed(&mut self, stream: u64) {
         if let Some((m, group)) = self.stream_member(stream)
-            && let Some(room) = self.live(m).room(group)
+            && let Some(watch_hub) = self.live(m).watch_hub(group)
         {
-            while room.close(StreamId(stream)) {}
+            while watch_hub.close(StreamId(stream)) {}
         }
         self.watching.streams.remove(&stream);
     }
 
     /// Waits until every watch has received all committed events. This is slow with the smallest
-    /// buffers, so it fails only if no watcher makes progress for `patience_us`.
-    pub fn watchers_catch_up(&mut self, patience_us: u64) -> Checked {
-        let (mut end_us, mut told) = (self.now_us + patience_us, self.watching.heard);
+    /// buffers, so it fails only if no watcher makes progress for `time_limit_us`.
+    pub fn watchers_catch_up(&mut self, time_limit_us: u64) -> Checked {
+        let (mut end_us, mut last_heard) = (self.now_us + time_limit_us, self.watching.heard);
         let all = |world: &mut World| {
-            let (groups, history) = (world.groups(), &world.judges.history);
+            let (groups, history) = (world.groups(), &world.checkers.history);
             // Watchers of a destroyed group receive nothing more.
             let mut living =
                 world.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
@@ -495,7 +495,7 @@ impl World {
         };
         while !all(self) {
             if self.now_us >= end_us {
-                let history = &self.judges.history;
+                let history = &self.checkers.history;
                 let owed: Vec<String> = self
                     .watching
                     .watchers
@@ -505,10 +505,10 @@ impl World {
                 return broken!("watch-stalled", owed.join("\n  "));
             }
             self.run_until((self.now_us + 20 * MS).min(end_us))?;
-            if told.events != self.watching.heard.events
-                || told.compacted != self.watching.heard.compacted
+            if last_heard.events != self.watching.heard.events
+                || last_heard.compacted != self.watching.heard.compacted
             {
-                (end_us, told) = (self.now_us + patience_us, self.watching.heard);
+                (end_us, last_heard) = (self.now_us + time_limit_us, self.watching.heard);
             }
         }
         Ok(())
