@@ -1,5 +1,5 @@
-//! What can happen to a member's core, and what it answers: plain values. What it wants done is in
-//! `super::effect`. Times are milliseconds of one monotonic clock per process.
+//! The core's inputs (`Action`) and its responses to requests (`Answer`). Its outputs are in
+//! `super::effect`. Times are in milliseconds on the process's monotonic clock.
 
 pub use super::agreement::Difference;
 use super::deletions::Counting;
@@ -21,70 +21,71 @@ use crate::types::{
 };
 use crate::wal::WalSpace;
 
-/// Names one request of one client to this member: chosen by the caller, given back with the
-/// answer. It is also the number under which the request goes through the log
-/// (`RequestId::seq`), so it is below 2^63 and never used twice by one process.
+/// Identifies a client request on this member. The caller chooses the token and gets it back with
+/// the response. The token is also the request's sequence number in the Raft log
+/// (`RequestId::seq`), so it must be below 2^63 and unique within the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// One thing that happened.
+/// An input event for the core.
 #[derive(Debug)]
 pub enum Action {
-    /// The clock: at least once per heartbeat interval. `now_ms` never falls. The core derives
-    /// raft ticks, deadlines and lease expiry from it; after a pause ticks are not made up for.
+    /// A clock tick, sent at least once per heartbeat interval. `now_ms` never decreases. It drives
+    /// Raft ticks, deadlines and lease expiry. After a pause, the core catches up at most two Raft
+    /// ticks.
     Tick {
         now_ms: u64,
     },
-    /// A frame from another node, whose stream the transport has authenticated as `incarnation`
-    /// of `from`. Messages of a stream arrive in order and at most once.
+    /// A message from the peer `from`, whose connection the transport has authenticated as
+    /// `incarnation`. Messages on one connection arrive in order and at most once.
     Frame {
         from: NodeId,
         incarnation: Incarnation,
         message: NodeMessage,
     },
-    /// A stream to and from `peer` is up (from then on its messages are expected).
+    /// The connection to `peer` is up in both directions.
     PeerUp {
         peer: NodeId,
     },
-    /// The handshake of that stream has shown the newest cluster version that `peer` supports.
+    /// The handshake with `peer` reported the newest cluster version that the peer supports.
     PeerSupports {
         peer: NodeId,
         version: ClusterVersion,
     },
-    /// The stream to `peer` broke: what was sent lately may be lost.
+    /// The connection to `peer` broke. Recently sent messages may have been lost.
     PeerDown {
         peer: NodeId,
     },
-    /// Something for `peer` could not be sent and was thrown away.
+    /// A message for `peer` could not be sent and was dropped.
     Unreachable {
         peer: NodeId,
     },
 
-    /// A client's write. The core does the checks that come before the log (size, alarms, quota).
+    /// A client write. The core checks its size, the alarms and the quota before proposing it.
     Propose {
         group: GroupId,
         token: Token,
         command: Command,
     },
-    /// The same, on behalf of a user.
+    /// A client write on behalf of an authenticated user.
     ProposeAs {
         group: GroupId,
         token: Token,
         caller: Caller,
         command: Command,
     },
-    /// What concerns the cluster as a whole, through the log of the root group.
+    /// A cluster-wide command, proposed to the root group.
     ProposeRoot {
         token: Token,
         command: RootCommand,
     },
-    /// A client's linearizable read wants a point: the answer says from which applied index on
-    /// the local state may be read, and comes only when that index has been applied.
+    /// A read barrier for a linearizable read. The response carries the applied index, and is sent
+    /// only after this member has applied the read index.
     Read {
         group: GroupId,
         token: Token,
     },
-    /// The same, also while clients are refused.
+    /// Like `Read`, but also allowed while the keyspace is not serving clients.
     ReadInAnyPhase {
         group: GroupId,
         token: Token,
@@ -99,7 +100,7 @@ pub enum Action {
         token: Token,
         lease: LeaseId,
     },
-    /// `MoveLeader`.
+    /// Transfers the group's leadership (etcd's `MoveLeader`).
     Transfer {
         group: GroupId,
         token: Token,
@@ -109,28 +110,29 @@ pub enum Action {
         token: Token,
         change: MembershipChange,
     },
-    /// Answered with `Answer::Upgrade` at once.
+    /// Requests the upgrade status. Answered immediately with `Answer::Upgrade`.
     UpgradeStatus {
         token: Token,
     },
-    /// Answered with `Answer::Upgrade` once the cluster has the newest version that this member supports.
+    /// Answered with `Answer::Upgrade` once the cluster has the newest version that this member
+    /// supports.
     FinalizeUpgrade {
         token: Token,
     },
-    /// The client has gone: forget its request. Nothing is answered.
+    /// The client has gone away. The core drops the request without answering it.
     Cancel {
         token: Token,
     },
 
-    /// The batch of an earlier output was written and synced.
+    /// The WAL batch has been written and synced.
     Persisted {
         batch: BatchId,
     },
-    /// An apply job has run, and its results are visible to readers.
+    /// An apply job has finished, and its results are visible to readers.
     Applied {
         batch: Box<AppliedBatch>,
     },
-    /// A compaction is complete, and so are the requests that waited for it.
+    /// A physical compaction has finished. `answered` holds the requests that were waiting for it.
     Compacted {
         answered: Vec<AppliedEntry>,
     },
@@ -140,7 +142,8 @@ pub enum Action {
         from: LogIndex,
         entries: Vec<Entry>,
     },
-    /// A checkpoint is durable; per group that either valid meta knows, the index that both hold.
+    /// A checkpoint is durable. For each group in either valid meta page, `held` has the index that
+    /// both checkpoints cover.
     CheckpointDone {
         held: Vec<(GroupId, LogIndex)>,
     },
@@ -148,29 +151,30 @@ pub enum Action {
     VersionPrepared {
         version: ClusterVersion,
     },
-    /// How full things are, when no batch tells.
+    /// Reports the store's space usage when it has changed outside an apply job.
     Space {
         pressure: Pressure,
     },
     StoreSpace(StoreSpace),
-    /// What the WAL has left. `is_blocked`: a batch waits for room.
+    /// Reports the WAL's free space. `is_blocked` is set while a batch is waiting for disk space.
     WalMeasured {
         space: WalSpace,
         is_blocked: bool,
     },
     DeletionCounted(Box<Counting>),
-    /// The disk has no room for the next chunk of the snapshot at `index`.
+    /// The disk has no space for the next chunk of the snapshot at `index`.
     SnapshotTooLarge {
         group: GroupId,
         index: LogIndex,
     },
-    /// Give the store file's free space back to the disk.
+    /// Requests that the store file's free pages be returned to the file system.
     Defragment {
         token: Token,
     },
-    /// That is done.
+    /// The requested defragmentation has finished.
     Defragmented,
-    /// The applier has pinned the state of `group` for `to` and the snapshot server offers it.
+    /// The applier has pinned a Raft snapshot of `group` for `to`, and the snapshot server is ready
+    /// to serve it.
     SnapshotReady {
         group: GroupId,
         to: NodeId,
@@ -180,65 +184,68 @@ pub enum Action {
         group: GroupId,
         to: NodeId,
     },
-    /// The installer has taken a chunk (or refused it).
+    /// The installer has accepted or rejected a snapshot chunk.
     ChunkInstalled(ChunkInstalled),
-    /// The fetched state of `group` is the applier's state and part of a durable checkpoint.
+    /// The fetched snapshot of `group` has been installed and is part of a durable checkpoint.
     SnapshotDurable {
         group: GroupId,
         meta: SnapshotMeta,
     },
-    /// The applier already has this state or a newer one, or could not take it.
+    /// The applier did not install the snapshot, because its state is at least as new or the
+    /// installation was not possible.
     SnapshotRefused {
         group: GroupId,
         meta: SnapshotMeta,
     },
-    /// A peer has refused this member because the cluster has removed it. `agreed`: most of the
-    /// other members that are known here have.
+    /// The peer `by` rejected this member as removed from the cluster. `agreed` is set if a
+    /// majority of the other known members have done so.
     ToldRemoved {
         by: NodeId,
         agreed: bool,
     },
-    /// Go away in order: hand leadership over, answer who waits.
+    /// Starts a graceful shutdown: fails pending requests and transfers leadership.
     Stop,
 }
 
-/// A request's good end.
+/// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The command was applied here; `revision` and `term` are for the header.
+    /// This member has applied the command. `revision` and `term` go into the response header.
     Applied {
         reply: Reply,
-        /// Completes a txn's reply: see `TxnReply::fill`.
+        /// Ranges of a transaction that have yet to be read into `reply`; see `TxnReply::fill`.
         late: Vec<LateRange>,
         revision: i64,
         index: LogIndex,
         term: Term,
     },
-    /// The command was applied here, and this member follows what it has changed.
+    /// This member has applied the root command and acted on the resulting changes.
     Root {
         reply: RootReply,
         index: LogIndex,
     },
-    /// The local state may be read: it has everything acknowledged before the read began.
+    /// The local state contains every write that was acknowledged before the read began, so the
+    /// read can proceed.
     Barrier {
         applied: LogIndex,
         term: Term,
     },
-    /// `ttl_seconds` is 0 when there is no such lease.
+    /// The result of a keepalive. `ttl_seconds` is 0 if the lease does not exist.
     KeptAlive {
         ttl_seconds: i64,
     },
-    /// `remaining_seconds` is -1 when there is no such lease.
+    /// The result of a TTL query. `remaining_seconds` is -1 if the lease does not exist.
     LeaseTtl {
         granted_seconds: i64,
         remaining_seconds: i64,
     },
     Transferred,
-    /// The store's file is as short as it gets; or, if nothing began, one runs for somebody else.
+    /// The store file has been shrunk as far as possible. If `began` is false, another
+    /// defragmentation was already running and this request did nothing.
     Defragmented {
         began: bool,
     },
-    /// The membership after the change; `member` is the one it was about.
+    /// The membership after a change. `member` is the member that the change affected.
     Members {
         member: Option<Member>,
         members: Vec<Member>,
@@ -246,24 +253,25 @@ pub enum Answer {
     Upgrade(Box<UpgradeStatus>),
 }
 
-/// Why a peer's frames are not taken.
+/// The reason why the core rejects a peer's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NotAdmitted {
     RemovedMember,
-    /// The member's data directory is another than the one bound to its id: its disk was wiped or
-    /// an old copy was put back.
+    /// The peer's data directory is not the one registered for its member ID: its disk was wiped or
+    /// replaced with an old copy.
     IncarnationMismatch,
 }
 
-/// Why the member stops.
+/// The reason why the core stops the member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// `Action::Stop` has been done.
+    /// The graceful shutdown requested by `Action::Stop` is complete.
     Asked,
     /// The cluster has removed this member.
     Removed,
-    /// The cluster knows another data directory under this member's id.
+    /// The cluster has a different data directory registered for this member's ID.
     IncarnationRefused,
-    /// The log ends at `last`, but this member had acknowledged `acked`: its disk is an older copy.
+    /// The Raft log ends at `last`, but this member had acknowledged `acked`, so its data directory
+    /// is an outdated copy.
     OlderCopy { acked: LogIndex, last: LogIndex },
 }

@@ -1,34 +1,37 @@
-//! Back-pressure: writes wait while the store is far behind the WAL or the leader has too much uncommitted.
+//! Back-pressure: writes wait while the store is far behind the WAL or the leader has too much
+//! uncommitted.
 //!
-//! A client that waits for each answer is thereby slowed to the rate of the disk. "Too many requests" is
-//! returned only when the waiting writes exceed `CoreConfig::waiting_bytes_max`, or when one has waited
-//! for the whole request timeout. Raft has not taken a waiting write, so refusing it is safe.
+//! A client that waits for each answer is thereby slowed to the rate of the disk. "Too many
+//! requests" is returned only when the waiting writes exceed `CoreConfig::waiting_bytes_max`, or
+//! when one has waited for the whole request timeout. Raft has not taken a waiting write, so
+//! refusing it is safe.
 
 use super::core::Core;
 use crate::types::GroupId;
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 
-/// The memory of a queued proposal apart from its bytes.
+/// Memory overhead of a queued proposal, in addition to its data.
 const OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Backpressure {
     /// Groups in which requests of this member's clients are parked because of load.
     groups: BTreeSet<GroupId>,
-    /// Proposals of other members, each with the time after which its client no longer waits.
+    /// Proposals forwarded by other members, each with the time at which its request times out.
     forwarded: VecDeque<(GroupId, Bytes, u64)>,
     forwarded_bytes: usize,
 }
 
 impl Backpressure {
+    /// Returns whether any of the group's requests are parked because of load.
     pub fn is_throttling(&self, group: GroupId) -> bool {
         self.groups.contains(&group)
     }
 }
 
 impl Core {
-    /// Whether the store is so far behind the log that writes must wait for a checkpoint.
+    /// Returns whether the store is so far behind the WAL that writes must wait for a checkpoint.
     pub(super) fn is_behind(&self) -> bool {
         self.pressure.unsaved_bytes >= self.config.tail_bytes.saturating_mul(2)
     }
@@ -39,7 +42,8 @@ impl Core {
         self.group_mut(group).parked.push_back(seq);
     }
 
-    /// Queues a proposal of another member. One that does not fit is dropped, and times out at that member.
+    /// Queues a forwarded proposal. If the queue is full, the proposal is dropped and times out on
+    /// the member that forwarded it.
     pub(super) fn throttle_forwarded(&mut self, group: GroupId, data: Bytes) {
         let state = &mut self.backpressure;
         let bytes = state.forwarded_bytes + data.len() + OVERHEAD_BYTES;
@@ -60,7 +64,7 @@ impl Core {
             self.backpressure.forwarded_bytes -= data.len() + OVERHEAD_BYTES;
             if now < until_ms && self.groups.contains_key(&group) {
                 self.host.wake(group);
-                self.keep_proposals(group, vec![data]);
+                self.buffer_proposals(group, vec![data]);
             }
         }
         if !is_behind {

@@ -1,8 +1,8 @@
-//! How a serving thread hears of what others have for its clients: once for all that is ready together.
+//! Batched wake-ups for client threads.
 //!
-//! To wake a task from another thread is a call of the kernel, and tasks that are woken so run one by one, each
-//! followed by a write to its socket. Those that their own thread wakes run in a row, and what they say on one
-//! connection leaves in one write.
+//! Waking a task from another thread costs a system call, and tasks woken that way run one at a
+//! time, each followed by a write to its socket. Tasks that are woken by their own thread run back
+//! to back, so their responses on one connection go out in a single write.
 
 use super::action::Answer;
 use super::mailbox::Mailbox;
@@ -11,40 +11,44 @@ use crate::types::ApiError;
 use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
 
-/// Clients work on the first answers of a batch while the others are made. Measured with 100 on one connection: an
-/// eighth more puts a second than with all at once.
-const ANSWERS_IN_A_ROW: usize = 16;
+/// Number of responses to deliver before yielding, so that clients can process the first responses
+/// of a batch while the rest are produced. With 100 requests on one connection, this measured an
+/// eighth more puts per second than delivering all at once.
+const ANSWERS_PER_YIELD: usize = 16;
 
-pub type Bell = Mailbox<Ring>;
+/// A client thread's queue of pending wake-ups.
+pub type WakeQueue = Mailbox<Wakeup>;
+/// The sending half of a request's response channel.
 pub type AnswerSender = oneshot::Sender<Result<Answer, ApiError>>;
 
-pub enum Ring {
+/// One pending wake-up of a client task.
+pub enum Wakeup {
     /// A watch stream has something to send.
     Stream(Arc<Notify>),
     Answer(AnswerSender, Result<Answer, ApiError>),
 }
 
-impl Ring {
+impl Wakeup {
     fn deliver(self) {
         match self {
-            Ring::Stream(stream) => stream.notify_one(),
-            // Whoever asked may have gone.
-            Ring::Answer(sender, answer) => drop(sender.send(answer)),
+            Wakeup::Stream(stream) => stream.notify_one(),
+            // The client may have gone away.
+            Wakeup::Answer(sender, answer) => drop(sender.send(answer)),
         }
     }
 }
 
-/// Wakes those whom the bell rings for, for as long as it runs.
-pub async fn attend(bell: &Bell) {
-    let mut rung = Vec::new();
+/// Runs forever, delivering the queued wake-ups on the current thread.
+pub async fn attend(wake_queue: &WakeQueue) {
+    let mut batch = Vec::new();
     loop {
-        bell.filled().await;
-        bell.take(&mut rung);
+        wake_queue.filled().await;
+        wake_queue.take(&mut batch);
         let mut answers = 0;
-        for ring in rung.drain(..) {
-            answers += usize::from(matches!(ring, Ring::Answer(..)));
-            ring.deliver();
-            if answers == ANSWERS_IN_A_ROW {
+        for wakeup in batch.drain(..) {
+            answers += usize::from(matches!(wakeup, Wakeup::Answer(..)));
+            wakeup.deliver();
+            if answers == ANSWERS_PER_YIELD {
                 answers = 0;
                 yield_now().await;
             }
@@ -52,25 +56,29 @@ pub async fn attend(bell: &Bell) {
     }
 }
 
-/// Who is to be woken, by thread; those that no thread wakes itself come without a bell.
+/// A batch of wake-ups, grouped by client thread. Those without a thread's queue are delivered
+/// directly.
 #[derive(Default)]
 #[must_use]
-pub struct Woken(Vec<(Option<Arc<Bell>>, Vec<Ring>)>);
+pub struct WakeBatch(Vec<(Option<Arc<WakeQueue>>, Vec<Wakeup>)>);
 
-impl Woken {
-    pub fn add(&mut self, bell: Option<&Arc<Bell>>, ring: Ring) {
-        let which = bell.map(Arc::as_ptr);
+impl WakeBatch {
+    /// Adds a wake-up for the thread that owns the given queue, or for direct delivery if there is
+    /// none.
+    pub fn add(&mut self, wake_queue: Option<&Arc<WakeQueue>>, wakeup: Wakeup) {
+        let which = wake_queue.map(Arc::as_ptr);
         match self.0.iter_mut().find(|(other, _)| other.as_ref().map(Arc::as_ptr) == which) {
-            Some((_, rings)) => rings.push(ring),
-            None => self.0.push((bell.cloned(), vec![ring])),
+            Some((_, wakeups)) => wakeups.push(wakeup),
+            None => self.0.push((wake_queue.cloned(), vec![wakeup])),
         }
     }
 
+    /// Sends all wake-ups in the batch and empties it.
     pub fn wake(&mut self) {
-        for (bell, rings) in self.0.drain(..) {
-            match bell {
-                Some(bell) => bell.send_all(rings),
-                None => rings.into_iter().for_each(Ring::deliver),
+        for (wake_queue, wakeups) in self.0.drain(..) {
+            match wake_queue {
+                Some(wake_queue) => wake_queue.send_all(wakeups),
+                None => wakeups.into_iter().for_each(Wakeup::deliver),
             }
         }
     }

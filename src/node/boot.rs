@@ -1,27 +1,28 @@
-//! From a data directory to a running member: found a new one, or recover what is there.
+//! Opens a data directory: bootstraps a new member or recovers the existing one.
 //!
 //! ```text
-//! <data-dir>/member/lock        held while the process lives
+//! <data-dir>/member/lock        held while the process runs
 //! <data-dir>/member/snap/db     the store
 //! <data-dir>/member/wal/*.wal   the WAL
 //! <data-dir>/member/wal-dir     where the WAL was at the last start, if not in the default place
 //! ```
 //!
-//! Everything is read and checked before anything is written, so a refused start changes nothing.
-//! A file named `db` is never removed: `bootstrap` says how an incomplete bootstrap is recognized.
+//! Everything is read and checked before anything is written, so a refused start changes nothing. A
+//! file named `db` is never removed: `bootstrap` says how an incomplete bootstrap is recognized.
 //!
-//! ## Recovering
+//! ## Recovery
 //!
-//! Both files say whose they are; they must agree with each other and with the configuration.
-//! Then each group's log is put beside what the store holds of it:
+//! The store and the WAL each record their owner, and must agree with each other and with the
+//! configuration. Then each group's Raft log is compared with the group's applied index in the
+//! store:
 //!
-//! | store's `applied` is | verdict |
+//! | the store's applied index is | result |
 //! |---|---|
-//! | before the log's start | a gap: refused |
-//! | in the log, same term | entries after it are replayed |
-//! | anywhere, and the log knows nothing of the group, and the state is as it was born or fetched | its log begins there |
-//! | in the log, another term, or after its end, and it is an installed snapshot | the log's new start was not written when the member stopped: it is written now |
-//! | the same, and it is not | the log has lost what was durable: refused |
+//! | before the log's start | refused: entries are missing |
+//! | in the log, with the same term | the entries after it are replayed |
+//! | that of a just-created group or just-installed snapshot, and the WAL has no log for the group | the log starts at that index |
+//! | that of an installed snapshot, and is after the log's end or has another term there | the member stopped before writing the log's new start, so that is written now |
+//! | after the log's end or with another term there, and not that of a snapshot | refused: the WAL has lost durable entries |
 
 use super::bootstrap;
 use super::config::CoreConfig;
@@ -49,18 +50,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The file that records the last `--wal-dir`, below the data directory.
+/// Path, relative to the data directory, of the file that records the last `--wal-dir`.
 const WAL_DIR_FILE: &str = "member/wal-dir";
 
-/// What a start needs to know.
+/// The settings for opening a data directory.
 #[derive(Clone, Debug)]
 pub struct BootConfig {
     pub data_dir: PathBuf,
-    /// Another place for the log (etcd's `--wal-dir`).
+    /// A separate directory for the WAL (etcd's `--wal-dir`).
     pub wal_dir: Option<PathBuf>,
-    /// `incarnation` counts only when the directory is founded; a recovered one has its own.
+    /// `core.incarnation` is used only for bootstrapping. An existing data directory keeps its own.
     pub core: CoreConfig,
-    /// What to found when there is nothing.
+    /// How to bootstrap an empty data directory.
     pub founding: Founding,
     pub wal: WalOptions,
     pub store: StoreOptions,
@@ -69,6 +70,7 @@ pub struct BootConfig {
 }
 
 impl BootConfig {
+    /// Creates a configuration with default WAL, store and checkpoint options.
     pub fn new(data_dir: impl Into<PathBuf>, core: CoreConfig, founding: Founding) -> BootConfig {
         BootConfig {
             data_dir: data_dir.into(),
@@ -82,36 +84,39 @@ impl BootConfig {
         }
     }
 
+    /// Returns the path of the store file.
     pub fn store_path(&self) -> PathBuf {
         self.data_dir.join("member/snap/db")
     }
+    /// Returns the WAL's directory.
     pub fn wal_path(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member/wal"))
     }
 }
 
-/// What a fresh data directory becomes.
+/// How to bootstrap an empty data directory.
 #[derive(Clone, Debug)]
 pub enum Founding {
-    /// A member of a new cluster. Every first member must be told the same: it is the state that
-    /// all logs begin with. `groups` are further keyspaces besides group 1.
+    /// Bootstrap an initial member of a new cluster. All initial members must be given the same
+    /// values, because these form the state that every Raft log starts from. `groups` are the
+    /// groups to create besides the root group.
     New { members: Vec<MemberRow>, groups: Vec<GroupId> },
-    /// A member that has been added to a running cluster: it knows nothing and votes on nothing
-    /// until a leader sends it the state. Further groups it learns of from the catalogue.
+    /// Bootstrap a member that was added to a running cluster. It has no state and does not vote
+    /// until a leader sends it a snapshot. It learns of non-root groups from the catalogue.
     Join,
-    /// None: a missing data directory is an error.
+    /// Never bootstrap: an empty data directory is an error.
     Never,
 }
 
 const REMEDY: &str =
     "remove this member from the cluster, empty its data directory and add it again";
 
-/// Why a member does not start.
+/// An error from opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// Nothing is there, and nothing may be founded.
+    /// The data directory holds no member, and bootstrapping is not allowed.
     #[error("{path} contains no member data")]
     NoData { path: PathBuf },
     /// The directory belongs to another cluster.
@@ -126,27 +131,27 @@ pub enum BootError {
          --wal-dir"
     )]
     OtherMember { path: PathBuf, expected: NodeId, found: NodeId },
-    /// The log and the store are not of one data directory.
+    /// The WAL and the store come from different data directories.
     #[error(
         "the store and the WAL come from different data directories (their directory IDs are \
          {store} and {wal}); check --data-dir and --wal-dir"
     )]
     Mixed { store: Incarnation, wal: Incarnation },
-    /// Between what the store holds and where the log begins, entries are missing.
+    /// Entries are missing between the store's applied index and the start of the Raft log.
     #[error(
         "log entries are missing in Raft group {group} (one keyspace's log): the store ends at \
          index {applied}, but the WAL begins after index {log_start}. To recover, {}",
         REMEDY
     )]
     Gap { group: GroupId, applied: LogIndex, log_start: LogIndex },
-    /// The log ends before, or disagrees with, what the store has applied.
+    /// The Raft log ends before the store's applied index, or has another term there.
     #[error(
         "the WAL has lost entries of Raft group {group} (one keyspace's log): the store has \
          applied index {applied}, but the WAL ends at index {log_last}. To recover, {}",
         REMEDY
     )]
     LogLost { group: GroupId, applied: LogIndex, log_last: LogIndex },
-    /// The store holds data and there is no log beside it.
+    /// The store exists, but the WAL is missing or empty.
     #[error(
         "the store exists, but there is no WAL in {path}, or the WAL is empty. Correct --wal-dir \
          or mount the WAL's volume. If the WAL is lost, {}",
@@ -159,18 +164,18 @@ pub enum BootError {
          start it with an empty data directory"
     )]
     NotAMember { path: PathBuf, node: NodeId },
-    /// A restore was cut short: what is there is a part of a state.
+    /// A restore was interrupted, so the directory holds only part of the data.
     #[error("{path} is left over from an interrupted restore: run the restore again")]
     RestoreUnfinished { path: PathBuf },
-    /// There is a log, and a store whose checkpoints are all lost but the empty one it was born
-    /// with.
+    /// The WAL exists, but the store has lost every checkpoint except the empty one that it was
+    /// created with.
     #[error(
         "{path}: the store file cannot be used because its newest meta page (header) is lost, \
          and the WAL alone is not enough to start from. To recover, {}",
         REMEDY
     )]
     StoreEmpty { path: PathBuf },
-    /// The store knows a group and the log does not.
+    /// A group is in the store but not in the WAL.
     #[error(
         "a keyspace (Raft group {group}) is in the store but missing from the WAL. To recover, {}",
         REMEDY
@@ -178,8 +183,9 @@ pub enum BootError {
     GroupMissing { group: GroupId },
 }
 
-/// Whose data directory this is, and the membership that its last checkpoint knows (nothing yet,
-/// if the member was about to join); `None` when nothing was founded there, or not to the end.
+/// Returns the identity of a data directory and the root state in its last checkpoint, which is
+/// empty for a member that had yet to join. Returns `None` if the directory was not completely
+/// bootstrapped.
 pub fn whose(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,
@@ -190,7 +196,7 @@ pub fn whose(
     if !disk.exists(&store_path)? || !Wal::exists(disk.as_ref(), &wal_path)? {
         return Ok(None);
     }
-    // Held for the look: another process may be writing the pages that are read.
+    // Hold the lock while reading, because another process could be writing these pages.
     let _lock = lock_existing(&**disk, data_dir)?;
     let store = Store::open_to_read(disk.clone(), &store_path, StoreOptions::default())?;
     let identity = store.identity();
@@ -198,7 +204,8 @@ pub fn whose(
     Ok(Some((identity, root)))
 }
 
-/// Locks the data directory without creating its lock file. Without that file no member runs on it.
+/// Locks the data directory without creating its lock file. Returns `None` if that file is missing,
+/// in which case no member is using the directory.
 pub fn lock_existing(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -207,17 +214,18 @@ pub fn lock_existing(
     disk.exists(&path)?.then(|| disk.lock(&path)).transpose()
 }
 
-/// The `--wal-dir` of the last start on this data directory, if it had one.
+/// Returns the `--wal-dir` of the last start on this data directory, if it had one.
 pub fn last_wal_dir(disk: &dyn Disk, data_dir: &Path) -> Result<Option<PathBuf>, StorageError> {
     Ok(side_file::read(disk, &data_dir.join(WAL_DIR_FILE))?.map(PathBuf::from))
 }
 
-/// Recovers the member in the data directory, or founds it.
+/// Recovers the member in the data directory, or bootstraps one if the directory is empty.
 pub fn boot(disk: Arc<dyn Disk>, config: BootConfig) -> Result<Engine, BootError> {
     let lock = match lock_existing(&*disk, &config.data_dir)? {
         Some(lock) => lock,
         None => {
-            // A refusal must not leave a lock file behind. What is read without the lock is not used.
+            // Check first, so that a refused start does not leave a lock file behind. The result is
+            // discarded because it was read without the lock.
             examine(&disk, &config)?;
             disk.create_dir_all(&config.data_dir.join("member"))?;
             disk.lock(&config.data_dir.join("member/lock"))?
@@ -238,7 +246,7 @@ pub fn boot(disk: Arc<dyn Disk>, config: BootConfig) -> Result<Engine, BootError
 #[non_exhaustive]
 pub struct WalReport {
     pub segments: usize,
-    /// What a start would discard.
+    /// The invalid tail that a start would discard, if any.
     pub torn_tail: Option<TornTail>,
 }
 
@@ -250,7 +258,8 @@ pub fn check(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<WalReport, Boo
     Ok(WalReport { segments: wal.segments(), torn_tail: wal.torn_tail() })
 }
 
-/// Reads what is there. `None` means that there is no member and one may be bootstrapped.
+/// Inspects the data directory without changing it. `None` means that there is no member and one
+/// may be bootstrapped.
 fn examine(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<Option<Recovery>, BootError> {
     let (store_path, wal_path) = (config.store_path(), config.wal_path());
     let unfinished = restoring_path(&store_path);
@@ -260,7 +269,7 @@ fn examine(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<Option<Recovery>
     if disk.exists(&store_path)? {
         return Recovery::plan(disk, config).map(Some);
     }
-    // Any other WAL has lost its store, or is another member's.
+    // A WAL that is not left over from a bootstrap has lost its store or belongs to another member.
     let is_vacant = !Wal::exists(&**disk, &wal_path)?
         || bootstrap::is_leftover_wal(disk, &config.data_dir, &wal_path)?;
     match is_vacant && !matches!(config.founding, Founding::Never) {
@@ -285,26 +294,28 @@ fn check_owner(
     Ok(())
 }
 
-/// The first batch of a log: every group begins at its birth point.
-pub(super) fn found_logs(
+/// Writes and syncs the first batch of a new WAL, which starts each group's Raft log at the index
+/// and term in `initial`.
+pub(super) fn init_wal(
     wal: &mut Wal,
     groups: impl IntoIterator<Item = GroupId>,
-    birth: (LogIndex, Term),
+    initial: (LogIndex, Term),
 ) -> Result<(), StorageError> {
     let mut records = Vec::new();
     for group in groups {
-        records.push(Record::HardState { group, hard: hard_state_at(birth) });
-        records.push(Record::LogStart { group, index: birth.0, term: birth.1 });
+        records.push(Record::HardState { group, hard: hard_state_at(initial) });
+        records.push(Record::LogStart { group, index: initial.0, term: initial.1 });
     }
     wal.write(&Batch { records })?;
     wal.sync()
 }
 
-/// The first checkpoint: every group at its birth point, as it is `listed`, and the first members.
-pub(super) fn found_store(
+/// Writes the first checkpoint of a new store: the initial members, the catalogue, and every group
+/// at the index and term in `initial`.
+pub(super) fn init_store(
     store: &Store,
     keyspaces: &mut [Keyspace],
-    birth: (LogIndex, Term),
+    initial: (LogIndex, Term),
     members: Vec<MemberRow>,
     listed: &BTreeMap<GroupId, KeyspaceInfo>,
     replicas: &BTreeMap<GroupId, u64>,
@@ -326,14 +337,14 @@ pub(super) fn found_store(
         let group = keyspace.group();
         trees.extend(keyspace.trees()?.into_iter().map(|(kind, view)| (group, kind, view)));
         let meta =
-            GroupMeta { applied: birth.0, term: birth.1, conf: conf.clone(), installed: birth };
+            GroupMeta { applied: initial.0, term: initial.1, conf: conf.clone(), installed: initial };
         metas.insert(group, meta.encode());
     }
     store.begin_checkpoint(trees, metas).run()?;
     Ok(())
 }
 
-/// What the store is called until its restore is complete.
+/// Returns the store file's temporary path during a restore.
 pub(super) fn restoring_path(store_path: &Path) -> PathBuf {
     store_path.with_file_name("db.restoring")
 }
@@ -343,14 +354,14 @@ struct Recovery {
     wal: Scan,
     /// The replicas of the groups in the store.
     replicas: Vec<(GroupId, raft::Boot)>,
-    /// The logs of groups that no checkpoint holds: not yet, or no longer.
+    /// The Raft logs of groups that are not yet, or no longer, in a checkpoint.
     orphans: BTreeMap<GroupId, GroupLog>,
-    /// What a crash has kept from being written to the WAL.
+    /// Records that a crash prevented from being written, and that recovery appends to the WAL.
     amends: Vec<Record>,
 }
 
 impl Recovery {
-    /// Only reads.
+    /// Validates the store and the WAL and plans the recovery, without writing anything.
     fn plan(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<Recovery, BootError> {
         let (path, wal_path) = (config.store_path(), config.wal_path());
         let store = Store::open_to_read(disk.clone(), &path, config.store)?;
@@ -365,7 +376,8 @@ impl Recovery {
         if ours.incarnation != theirs.incarnation {
             return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
         }
-        // The store gets its name only after its first checkpoint and the WAL's first batch.
+        // The store is renamed to `db` only after the WAL's first batch, so an empty WAL has lost
+        // data.
         if logs.is_empty() {
             return Err(BootError::LogMissing { path: wal_path });
         }
@@ -379,8 +391,9 @@ impl Recovery {
             let meta = GroupMeta::decode(&bytes, &path)?;
             let mut log = match logs.remove(&group) {
                 Some(log) => log,
-                // A checkpoint holds it, newly born or as it was fetched, from before anything of its
-                // log was synced: nothing has been promised for it, no vote and no acknowledgement.
+                // The group was checkpointed just after its creation or a snapshot install, before
+                // any of its log was synced. So this replica has not sent a vote or an
+                // acknowledgement.
                 None if meta.is_as_installed() => {
                     let (hard, (index, term)) = (HardState::default(), meta.installed);
                     amends.push(Record::HardState { group, hard });
@@ -393,12 +406,14 @@ impl Recovery {
             let boot = raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
             replicas.push((group, boot));
         }
-        // Logs of groups that no checkpoint holds: not yet, or no longer. One that was trimmed was in
-        // a checkpoint before, so this store is not the one that goes with it.
+        // The remaining logs are of groups that the checkpoint does not contain. A trimmed log
+        // proves that its group was once checkpointed. Unless that group was destroyed or moved
+        // away, this store does not match the WAL.
         let root = RootState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
         for (&group, log) in &logs {
             let has_moved = root.catalogue.placement(group).is_some_and(|it| {
-                // One that begins later is of a replica that has come back since.
+                // A log that starts after `cleared` belongs to a replica that has since moved back
+                // here.
                 it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
             });
             if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
@@ -425,7 +440,7 @@ impl Recovery {
         }
         let store = Store::open(disk.clone(), &path, config.store)?;
         config.core.incarnation = store.identity().incarnation;
-        // Before the WAL is touched: this reads pages, which may be damaged.
+        // Open the applier before modifying the WAL, because this reads pages that may be damaged.
         let mut applier = Applier::open(
             store.clone(),
             path,
@@ -474,8 +489,8 @@ impl Recovery {
     }
 }
 
-/// Whether the member is a first member of a new or restored cluster, and has logged nothing yet. Such a member has
-/// no earlier release to go back to.
+/// Returns whether this is an initial member of a new or restored cluster that has no log entries
+/// yet. Such a member has no earlier release to roll back to.
 fn is_of_new_cluster(root: &RootState, replicas: &[(GroupId, raft::Boot)]) -> bool {
     !root.members.is_empty()
         && root.members.values().all(|member| member.incarnation.is_none())
@@ -493,13 +508,14 @@ fn record_wal_dir(disk: &dyn Disk, config: &BootConfig) -> Result<(), StorageErr
     }
 }
 
-/// A replica as far as its log says what it is.
+/// Returns the part of a replica's boot state that comes from the WAL.
 fn logged(log: GroupLog) -> raft::Boot {
     let GroupLog { hard, start, last, terms, tail } = log;
     raft::Boot { hard, start, last, terms, tail, ..raft::Boot::default() }
 }
 
-/// Puts a group's log beside what the store holds of the group; see the module's table.
+/// Checks a group's Raft log against its state in the store, following the table in the module
+/// documentation. Repairs `log` where possible, and adds the corresponding WAL records to `amends`.
 fn reconcile(
     group: GroupId,
     meta: &GroupMeta,
@@ -514,8 +530,8 @@ fn reconcile(
         if meta.installed != (applied, meta.term) {
             return Err(BootError::LogLost { group, applied, log_last: log.last });
         }
-        // Whatever the log has, the installed state has replaced it: entries up to there are in
-        // it, and entries after it follow a history that was not committed.
+        // The installed snapshot replaces the whole log: it covers the entries up to its index, and
+        // any later entries continue a history that was not committed.
         let (hard, start) = (log.hard, (applied, meta.term));
         *log = GroupLog { hard, start, last: applied, ..GroupLog::default() };
         amends.push(Record::LogStart { group, index: applied, term: meta.term });
@@ -524,7 +540,7 @@ fn reconcile(
     if hard.term < meta.term {
         hard = HardState { term: meta.term, vote: NodeId::NONE, commit: hard.commit };
     }
-    // What is applied was committed, and the hint may not say so yet.
+    // Applied entries are committed, even if the commit index in the WAL lags behind.
     hard.commit = hard.commit.max(applied).min(log.last);
     if hard != log.hard {
         log.hard = hard;

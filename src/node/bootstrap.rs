@@ -13,7 +13,7 @@
 //!
 //! The caller draws a new incarnation for every attempt; an incomplete one never published its own.
 
-use super::boot::{BootConfig, BootError, Founding, found_logs, found_store};
+use super::boot::{BootConfig, BootError, Founding, init_wal, init_store};
 use crate::btree::{Store, StoreIdentity, StoreOptions};
 use crate::io::Disk;
 use crate::multiraft::turn::{BOOT_INDEX, BOOT_TERM};
@@ -28,7 +28,7 @@ use std::sync::Arc;
 /// copied. The next one is prepared while the member serves.
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
-/// The name of the store until its bootstrap is complete.
+/// Returns the store file's temporary path during a bootstrap.
 pub fn store_path(data_dir: &Path) -> PathBuf {
     data_dir.join("member/snap/db.bootstrapping")
 }
@@ -51,9 +51,10 @@ pub fn is_leftover_wal(
     Ok(Wal::scan(disk.clone(), wal_dir, WalOptions::default())?.0.batches() <= 1)
 }
 
-/// The caller holds the lock, and has checked that there is no store and at most a leftover WAL.
+/// Bootstraps the member. The caller holds the lock, and has checked that there is no store and at
+/// most a leftover WAL.
 pub(super) fn run(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<(), BootError> {
-    let (members, groups, birth) = match &config.founding {
+    let (members, groups, initial) = match &config.founding {
         Founding::New { members, groups } => {
             (members.clone(), groups.clone(), (BOOT_INDEX, BOOT_TERM))
         }
@@ -64,7 +65,8 @@ pub(super) fn run(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<(), BootE
     let snap_dir = path.parent().expect("the store is in a directory");
     disk.create_dir_all(snap_dir)?;
     if disk.exists(&path)? {
-        // The WAL goes first, and durably: without the store nothing would prove it a leftover.
+        // Remove the WAL first, and durably: without the store, nothing would prove that the WAL is
+        // a leftover.
         if disk.exists(&wal_path)? {
             Wal::remove(&**disk, &wal_path)?;
         }
@@ -78,13 +80,13 @@ pub(super) fn run(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<(), BootE
     let store = Store::create(disk.clone(), &path, identity, config.store)?;
     let opened = groups.iter().map(|&group| Keyspace::open(group, &store));
     let mut keyspaces = opened.collect::<Result<Vec<_>, _>>()?;
-    found_store(&store, &mut keyspaces, birth, members, &BTreeMap::new(), &BTreeMap::new())?;
+    init_store(&store, &mut keyspaces, initial, members, &BTreeMap::new(), &BTreeMap::new())?;
     drop((keyspaces, store));
     let segment_bytes = config.wal.segment_bytes.min(FIRST_SEGMENT_BYTES);
     let options = WalOptions { segment_bytes, ..config.wal };
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), &wal_path, identity, options)?;
-    found_logs(&mut wal, groups, birth)?;
+    init_wal(&mut wal, groups, initial)?;
     // Recovery syncs the directory before the member runs.
     Ok(disk.rename(&path, &config.store_path())?)
 }

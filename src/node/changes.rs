@@ -1,5 +1,5 @@
-//! Changes of who is in the cluster and who leads it: membership, transfer, the member's
-//! publication of itself, and its orderly end.
+//! Membership changes, leadership transfers, the member's publication of its attributes, and
+//! graceful shutdown.
 
 use super::action::{Answer, StopReason, Token};
 use super::core::Core;
@@ -15,27 +15,29 @@ use crate::types::{ApiError, ConfChange, GroupId, NodeId, RequestId, RootCommand
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// A change that passed the leader's checks and waits until another one is applied.
+/// A validated membership change that is waiting for another one to be applied, with its request ID
+/// and deadline.
 pub(super) type WaitingConf = (RequestId, RootChange, u64);
 
-/// A removed member that nobody needs ends at the latest after this long: everybody else may be gone as well.
+/// Maximum time that a removed member waits for confirmation if the others do not need it. They may
+/// all be gone too.
 const LINGER_MS: u64 = 60_000;
 
-/// The cluster has removed this member.
+/// The state of this member after the cluster has removed it.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
     since_ms: Option<u64>,
-    /// Who has refused it, and so has applied the removal.
-    told_by: BTreeSet<NodeId>,
-    /// Those who stay were no quorum without it: if they have not heard of the removal, they cannot go on until
-    /// it tells them.
+    /// The peers that have rejected this member as removed, and so have applied the removal.
+    rejected_by: BTreeSet<NodeId>,
+    /// Whether the remaining voters lack a quorum of the old configuration. If so, they cannot make
+    /// progress until they learn from this member that the removal is committed.
     is_needed: bool,
 }
 
-/// Between the campaigns of two voters that have nothing to wait for.
+/// Ticks between the staggered campaigns of two voters in an expedited election.
 const HURRY_TICKS_APART: u32 = 2;
 
-/// Changes waiting at once: more would only time out.
+/// Maximum number of waiting membership changes. More would only time out.
 const WAITING_CONFS_MAX: usize = 64;
 
 impl Core {
@@ -48,7 +50,8 @@ impl Core {
         self.dispatch(seq);
     }
 
-    /// The leader checks a change and proposes it; others pass it on to the leader, once.
+    /// Validates and proposes a membership change on the leader. On a follower, forwards it to the
+    /// leader, once.
     pub(super) fn dispatch_membership(&mut self, seq: u64) {
         let id = RequestId { origin: self.config.origin, seq };
         let entry = &self.groups[&GroupId::ROOT];
@@ -66,7 +69,7 @@ impl Core {
         }
     }
 
-    pub(super) fn membership_asked(&mut self, from: NodeId, id: RequestId, change: &Bytes) {
+    pub(super) fn membership_request_received(&mut self, from: NodeId, id: RequestId, change: &Bytes) {
         let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
         let result = match decode_change(change) {
             Some(_) if !leads => Err(ApiError::NotLeader),
@@ -82,9 +85,10 @@ impl Core {
         let health = self.health();
         let change = check_change(&self.root, change, &health)?;
         let removed = change.removes();
-        let further = !self.root.catalogue.groups.is_empty() && !removed.is_empty();
-        if further && health.strict {
-            // The further groups let go of them before anybody new can take their place.
+        let must_depart = !self.root.catalogue.groups.is_empty() && !removed.is_empty();
+        if must_depart && health.strict {
+            // Non-root groups drop the removed members before any replacement is added, so the
+            // remaining voters must have a healthy majority.
             let voters = self.root.voters().map(|member| member.id);
             let stay: Vec<NodeId> = voters.filter(|id| !removed.contains(id)).collect();
             let active = stay.iter().filter(|id| health.connected.contains(id)).count();
@@ -97,7 +101,7 @@ impl Core {
                 return Err(ApiError::Unhealthy);
             }
         }
-        let change = if further { RootChange::Depart(Box::new(change)) } else { change };
+        let change = if must_depart { RootChange::Depart(Box::new(change)) } else { change };
         // An entry beyond the decoder's limits would stop every member.
         if decode_context(&encode_context(id, &change)).is_none() {
             return Err(ApiError::BadMemberUrls);
@@ -112,7 +116,7 @@ impl Core {
             if joint {
                 return self.wait_to_propose(id, change);
             }
-            // There is nothing to leave.
+            // `LeaveJoint` was requested, but the configuration is not joint.
             return self.refuse_conf(id, ApiError::NotEnoughStarted);
         }
         if matches!(change, RootChange::Depart(_)) && self.root.departing.is_some() {
@@ -122,7 +126,8 @@ impl Core {
         self.host.step(GroupId::ROOT, Input::ProposeConfChange(conf));
     }
 
-    /// Another change goes first.
+    /// Queues a change until the pending one is applied. If the queue is full, the change is
+    /// dropped and its request times out.
     fn wait_to_propose(&mut self, id: RequestId, change: RootChange) {
         if self.confs_waiting.len() < WAITING_CONFS_MAX {
             let until = self.now_ms + self.config.request_ms();
@@ -136,11 +141,13 @@ impl Core {
         }
     }
 
-    /// Raft took the change for now impossible; the leader tries again while it leads.
+    /// Handles a configuration change that Raft dropped. If the cause is temporary, this member
+    /// retries for as long as it leads.
     pub(super) fn conf_dropped(&mut self, group: GroupId, change: &ConfChange, reason: Dropped) {
         let Some((id, meaning)) = decode_context(&change.context) else { return };
         let retry = matches!(reason, Dropped::ConfPending | Dropped::Transferring);
-        // What members depart for is proposed by every tick until it is done.
+        // A departure's final change needs no retry here, because every tick proposes it until it
+        // is applied.
         let departs = self.root.departing.as_ref().is_some_and(|(_, change)| *change == meaning);
         if group != GroupId::ROOT || departs {
         } else if retry {
@@ -155,7 +162,7 @@ impl Core {
         let now = self.now_ms;
         self.confs_waiting.retain(|(_, _, until)| leads && now < *until);
         if let Some((id, change, _)) = self.confs_waiting.pop_front() {
-            // What was checked before the other change may be wrong after it.
+            // Validate again, because the change that went first may have invalidated this one.
             let learners_max = self.config.learners_max;
             let checked = self.root.check(&change);
             match checked.and_then(|()| check_learners(&self.root, &change, learners_max)) {
@@ -189,16 +196,17 @@ impl Core {
         }
     }
 
-    /// A peer can be reached again. Where that makes a quorum and nobody leads (a cluster that
-    /// starts, or comes back), nobody need wait out an election timeout.
+    /// Expedites elections after a peer has connected. If a leaderless group now has a quorum, as
+    /// at cluster startup or after an outage, it need not wait out an election timeout.
     pub(super) fn hurry_elections(&mut self) {
         for group in self.host.awake() {
             self.hurry_election(group, 0);
         }
     }
 
-    /// The voter with the lowest id campaigns after `ticks`, each further one a little later: time
-    /// enough for a vote to reach a slow disk, so that votes are not split.
+    /// Schedules an early campaign in a leaderless group with a connected quorum. The voter with
+    /// the lowest ID campaigns after `ticks`, and each other voter a little later. The gap lets a
+    /// vote reach a slow disk, so that votes are not split.
     pub(super) fn hurry_election(&mut self, group: GroupId, ticks: u32) {
         let (entry, node) = (&self.groups[&group], self.config.node);
         let is_up = |id| id == node || self.connected_since(id).is_some();
@@ -230,7 +238,7 @@ impl Core {
         self.host.step(group, Input::Transfer(to));
     }
 
-    /// Answers transfers that this change of leader ends.
+    /// Answers the pending leadership transfers once another member has become leader.
     pub(super) fn transfers_seen(&mut self, soft: SoftState) {
         let node = self.config.node;
         if soft.leader.is_none() || soft.leader == node {
@@ -243,10 +251,10 @@ impl Core {
         }
     }
 
-    /// Tells the cluster this member's name, addresses and data directory, until it knows them.
+    /// Proposes this member's name, client URLs and incarnation until the membership contains them.
     ///
-    /// The gate on client writes waits for this, and saying it twice does no harm: so it is said
-    /// again after two election timeouts, not only when the request has timed out.
+    /// Client writes wait for this, and it is idempotent, so it is retried after two election
+    /// timeouts instead of the full request timeout.
     pub(super) fn publish(&mut self) {
         if let Some(seq) = self.publishing {
             let lost = self.requests.get(&seq).is_none_or(|request| {
@@ -274,11 +282,11 @@ impl Core {
             client_urls: config.client_urls.clone(),
             incarnation: config.incarnation,
         };
-        self.publishing = Some(self.propose_inside(GroupId::ROOT, command, RequestKind::Publish));
+        self.publishing = Some(self.propose_internal(GroupId::ROOT, command, RequestKind::Publish));
     }
 
-    /// The stream to `peer` stands. A leader may have been heard before there was a way to it, and
-    /// what was published then is lost.
+    /// Publishes again if the newly connected `peer` is the leader. This member may have heard from
+    /// the leader before it could send to it, in which case the earlier proposal was lost.
     pub(super) fn publish_again(&mut self, peer: NodeId) {
         let leader = self.groups.get(&GroupId::ROOT).map(|entry| entry.soft.leader);
         if leader == Some(peer) {
@@ -291,43 +299,46 @@ impl Core {
 
     pub(super) fn published(&mut self, result: &Result<(), ApiError>) {
         if *result == Err(ApiError::MemberIdExists) {
-            self.stop_for = Some(StopReason::IncarnationRefused);
+            self.stop_reason = Some(StopReason::IncarnationRefused);
         }
     }
 
-    /// Whether clients are turned away: the member is about to end.
+    /// Returns whether the member is about to stop, and therefore refuses new requests.
     pub(super) fn is_leaving(&self) -> bool {
-        self.stopping_since_ms.is_some() || self.removal.is_some() || self.forgot.is_some()
+        self.stopping_since_ms.is_some() || self.removal.is_some() || self.outdated_copy_stop.is_some()
     }
 
-    /// Sees in the membership that this member has been removed.
+    /// Starts the shutdown of this member if the applied membership says that it was removed.
     ///
-    /// It does not end at once. It may be the only one that knows: of voters 1 and 3, 3 leads and
-    /// removes itself; if it ended before 1 has heard that this is committed, 1 would ask for its
-    /// vote for ever. So it stays, as nobody's voter, and answers with what it knows until a
-    /// quorum of those that remain has shown, by refusing it, that they have applied the removal.
+    /// The member does not stop immediately, because it may be the only one that knows. Suppose
+    /// that the voters are 1 and 3, and leader 3 removes itself. If 3 stopped before 1 learned that
+    /// the removal is committed, 1 would request its vote forever. So a removed member keeps
+    /// responding, as a non-voter, until a quorum of the remaining members has rejected it, which
+    /// shows that they have applied the removal.
     pub(super) fn check_removal(&mut self) {
         if self.removal.is_none() && self.root.removed.contains(&self.config.node) {
-            // Raft has not been given the change yet.
+            // This is still the old configuration, because Raft has not been given the change yet.
             let before = &self.groups[&GroupId::ROOT].conf;
             let is_needed = !quorum::holds(before, |id| !self.root.removed.contains(&id));
-            let (since_ms, told_by) = (Some(self.now_ms), BTreeSet::new());
-            self.removal = Some(Removal { since_ms, told_by, is_needed });
+            let (since_ms, rejected_by) = (Some(self.now_ms), BTreeSet::new());
+            self.removal = Some(Removal { since_ms, rejected_by, is_needed });
             self.fail_requests(&ApiError::Stopped);
         }
         self.tick_removal();
     }
 
-    /// A peer says that this member has been removed: it has applied that, and so knows more. Where
-    /// the log has not said so, one word is not enough.
-    pub(super) fn told_removed(&mut self, by: NodeId, agreed: bool) {
+    /// Handles a peer's report that this member was removed, which means that the peer has applied
+    /// the removal. If this member has not applied it too, it stops only when a majority has
+    /// `agreed`.
+    pub(super) fn peer_reported_removal(&mut self, by: NodeId, agreed: bool) {
         match &mut self.removal {
             Some(removal) => {
-                removal.told_by.insert(by);
+                removal.rejected_by.insert(by);
                 self.tick_removal();
             }
-            // Not known here, so nobody can need to learn it from here.
-            None if agreed => self.stop_for = Some(StopReason::Removed),
+            // This member has not applied the removal, so no other member depends on learning of it
+            // from here.
+            None if agreed => self.stop_reason = Some(StopReason::Removed),
             None => {}
         }
     }
@@ -338,14 +349,14 @@ impl Core {
         let since = *removal.since_ms.get_or_insert(now);
         let conf = self.groups.get(&GroupId::ROOT).map(|entry| entry.conf.clone());
         let known =
-            conf.is_some_and(|conf| quorum::holds(&conf, |id| removal.told_by.contains(&id)));
+            conf.is_some_and(|conf| quorum::holds(&conf, |id| removal.rejected_by.contains(&id)));
         if known || !removal.is_needed && now >= since + LINGER_MS {
-            self.stop_for = Some(StopReason::Removed);
+            self.stop_reason = Some(StopReason::Removed);
         }
     }
 
-    /// Goes away in order: nobody waits for an answer, and groups this member leads go to the
-    /// follower that has the most.
+    /// Starts a graceful shutdown: fails all pending requests, and transfers each group that this
+    /// member leads to its most up-to-date follower.
     pub(super) fn stop(&mut self) {
         if self.stopping_since_ms.is_some() {
             return;
@@ -362,12 +373,13 @@ impl Core {
             if self.groups[&group].leads() {
                 self.host.wake(group);
             }
-            self.hand_over_to(group, |_| true);
+            self.transfer_to_best(group, |_| true);
         }
     }
 
-    /// Lets the follower lead that has the most, of those that may.
-    pub(super) fn hand_over_to(&mut self, group: GroupId, may: impl Fn(NodeId) -> bool) {
+    /// Transfers leadership to the most up-to-date active voter that `may` accepts. Does nothing
+    /// unless this member leads and no transfer is in progress.
+    pub(super) fn transfer_to_best(&mut self, group: GroupId, may: impl Fn(NodeId) -> bool) {
         let Some(status) = self.host.replica(group).map(|replica| replica.status()) else { return };
         if status.role != Role::Leader || !status.transferee.is_none() {
             return;
@@ -385,13 +397,13 @@ impl Core {
     pub(super) fn tick_stop(&mut self) {
         if self.stopping_since_ms.is_some() {
             for group in self.host.awake() {
-                self.hand_over_to(group, |_| true);
+                self.transfer_to_best(group, |_| true);
             }
         }
     }
 
-    /// Says when the end has come: nothing is led any more that another could lead, or the
-    /// others took too long.
+    /// Completes a graceful shutdown once this member leads no group that another member could take
+    /// over, or after two election timeouts.
     pub(super) fn finish_stop(&mut self) {
         let Some(since) = self.stopping_since_ms else { return };
         let may_lead = |voter: &NodeId| {
@@ -401,7 +413,7 @@ impl Core {
             |entry: &super::group::Group| entry.leads() && entry.conf.voters.iter().any(may_lead);
         let leads = self.group_ids().any(|group| others(&self.groups[&group]));
         if !leads || self.now_ms >= since + 2 * self.config.election_ms() {
-            self.stop_for.get_or_insert(StopReason::Asked);
+            self.stop_reason.get_or_insert(StopReason::Asked);
         }
     }
 }

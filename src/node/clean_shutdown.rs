@@ -1,9 +1,10 @@
-//! The file `member/clean-shutdown`, which lets a gracefully stopped member serve reads again without a quorum.
+//! The file `member/clean-shutdown`, which lets a gracefully stopped member serve reads again
+//! without a quorum.
 //!
-//! It lists the replicas that had caught up (`readiness`), each with the index it had applied and the end of its log.
-//! The next start removes it before anything runs, so it never vouches for the state after a crash. A release that
-//! does not know the file leaves it in place; the positions then no longer match, and it is ignored. So is a file
-//! that is torn, or that belongs to another data directory.
+//! The file lists the replicas that had caught up (`readiness`), each with its applied index and
+//! last log index. The next start removes the file before anything runs, so it never describes the
+//! state after a crash. An older release leaves the file in place, but the positions then no longer
+//! match and are ignored. A file that is torn or belongs to another data directory is ignored too.
 //!
 //! ```text
 //! one frame (`codec::frame`): incarnation u64 | count | for each replica: group, applied, last, as varints
@@ -18,7 +19,7 @@ use crate::types::{GroupId, Incarnation, LogIndex, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::path::{Path, PathBuf};
 
-/// Far more than the largest number of groups needs.
+/// Maximum size of the file, far more than the largest number of groups needs.
 const FILE_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +32,8 @@ pub(super) struct Position {
 impl Position {
     /// Whether a starting member's replica is where it was at the shutdown.
     pub fn matches(&self, core: &Core) -> bool {
-        // A snapshot that was installed just before the stop moves the log's end to the applied index.
+        // A snapshot that was installed just before the stop moves the log's end to the applied
+        // index.
         core.applied_index(self.group) == Some(self.applied)
             && core.logged(self.group).is_some_and(|(_, last)| last <= self.last.max(self.applied))
     }
@@ -44,6 +46,7 @@ pub(super) struct Marker {
 }
 
 impl Marker {
+    /// Creates a reference to the marker file of a data directory, without accessing the disk.
     pub fn new(data_dir: &Path, incarnation: Incarnation) -> Marker {
         Marker { path: data_dir.join("member/clean-shutdown"), incarnation }
     }
@@ -62,6 +65,7 @@ impl Marker {
         Ok(payload.and_then(|payload| self.decode(&payload).ok()).unwrap_or_default())
     }
 
+    /// Creates and syncs the file with the given positions.
     pub fn write(&self, disk: &dyn Disk, positions: &[Position]) -> Result<(), StorageError> {
         let mut payload = BytesMut::new();
         payload.put_u64_le(self.incarnation.0);

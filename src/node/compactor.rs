@@ -1,10 +1,10 @@
-//! Which old revisions a leader compacts by itself, for an operator who has said how much history to
-//! keep: of all keyspaces (etcd's `--auto-compaction-*`), or of one among its limits.
+//! Decides when, and at which revision, a leader compacts automatically. The retention comes from
+//! etcd's `--auto-compaction-*` flags or from the keyspace's own limits.
 //!
-//! A pure decision on time and revisions. By time: what was current at any moment within the
-//! retention stays readable, and so a member compacts nothing before it has watched for as long.
-//! Every member watches, so that a new leader can go on where the one before it ended. By count: so
-//! many of the newest revisions stay.
+//! With retention by time, every revision that was current within the retention period stays
+//! readable. So a member compacts nothing until it has observed revisions for that long. Followers
+//! observe too, so that a new leader can continue where the previous one stopped. With retention by
+//! count, the given number of newest revisions is kept.
 
 use crate::types::keyspace::{Limit, Limits};
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ pub enum Retention {
 }
 
 impl Retention {
-    /// What a keyspace's limits say, if they do.
+    /// Returns the retention that a keyspace's limits specify, if any.
     pub fn of(limits: &Limits) -> Option<Retention> {
         let count = limits.of(Limit::HistoryRevisions).map(|it| it.try_into().unwrap_or(i64::MAX));
         let time = limits.of(Limit::HistoryMs).map(|ms| Retention::Time { ms });
@@ -26,34 +26,36 @@ impl Retention {
     }
 }
 
-/// Longer retentions are compacted this often all the same (etcd: 1 hour).
+/// Maximum interval between compactions by time, even for longer retentions (etcd: 1 hour).
 const INTERVAL_MS_MAX: u64 = 3_600_000;
-/// Looks in one interval: by so much of it may more be kept than was asked for.
-const LOOKS: u64 = 10;
-/// Between two compactions by count (etcd: 5 minutes).
+/// Number of revision samples per interval. Up to one sampling period of extra history may be kept.
+const SAMPLES_PER_INTERVAL: u64 = 10;
+/// Interval between compactions by count (etcd: 5 minutes).
 const COUNT_INTERVAL_MS: u64 = 300_000;
 
+/// The automatic compaction schedule of one keyspace.
 #[derive(Clone, Debug)]
 pub struct Compactor {
     pub retention: Retention,
-    /// The newest revision at each look, oldest first; one may be older than the retention.
-    seen: VecDeque<(u64, i64)>,
-    /// Since when the next compaction is waited for.
+    /// Samples of the time and the newest revision, oldest first. At most one is older than the
+    /// retention.
+    samples: VecDeque<(u64, i64)>,
+    /// Start of the current interval between compactions.
     since_ms: Option<u64>,
-    /// Proposed, and when.
+    /// The revision and start time of the proposed compaction.
     running: Option<(i64, u64)>,
 }
 
-/// What the log should tell.
+/// The start or end of an automatic compaction, for logging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     pub retention: Retention,
     pub revision: i64,
-    /// `None` when it begins.
+    /// The duration, or `None` if the compaction is starting.
     pub took_ms: Option<u64>,
 }
 
-/// etcd's words.
+/// Uses etcd's log messages.
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = if self.took_ms.is_some() { "completed" } else { "starting" };
@@ -66,8 +68,9 @@ impl fmt::Display for Progress {
 }
 
 impl Compactor {
+    /// Creates a compactor without any samples.
     pub fn new(retention: Retention) -> Compactor {
-        Compactor { retention, seen: VecDeque::new(), since_ms: None, running: None }
+        Compactor { retention, samples: VecDeque::new(), since_ms: None, running: None }
     }
 
     fn interval_ms(&self) -> u64 {
@@ -77,9 +80,8 @@ impl Compactor {
         }
     }
 
-    /// Looks at the time and at the newest revision, and says which revision to compact at now.
-    /// `compacted` is where the history begins. Only a leader may act on the answer, and only a
-    /// leader asks for one.
+    /// Samples the newest revision, and returns the compaction to propose now, if any. `compacted`
+    /// is the last compacted revision. Always returns `None` unless `leads` is set.
     pub fn look(
         &mut self,
         now_ms: u64,
@@ -91,15 +93,15 @@ impl Compactor {
         let since_ms = *self.since_ms.get_or_insert(now_ms);
         let at = match self.retention {
             Retention::Time { ms } => {
-                let last = self.seen.back().map(|(at, _)| *at);
-                if last.is_none_or(|last| now_ms >= last.saturating_add(interval_ms / LOOKS)) {
-                    self.seen.push_back((now_ms, revision));
+                let last = self.samples.back().map(|(at, _)| *at);
+                if last.is_none_or(|last| now_ms >= last.saturating_add(interval_ms / SAMPLES_PER_INTERVAL)) {
+                    self.samples.push_back((now_ms, revision));
                 }
                 let old = |at: u64| at.saturating_add(ms) <= now_ms;
-                while self.seen.get(1).is_some_and(|(at, _)| old(*at)) {
-                    self.seen.pop_front();
+                while self.samples.get(1).is_some_and(|(at, _)| old(*at)) {
+                    self.samples.pop_front();
                 }
-                self.seen.front().filter(|(at, _)| old(*at)).map(|(_, revision)| *revision)
+                self.samples.front().filter(|(at, _)| old(*at)).map(|(_, revision)| *revision)
             }
             Retention::Revisions(count) => Some(revision.saturating_sub(count)),
         };
@@ -110,14 +112,15 @@ impl Compactor {
         if now_ms < since_ms.saturating_add(interval_ms) {
             return None;
         }
-        // Where nothing has changed there is nothing to do, and this is looked at again.
+        // If there is nothing new to compact, keep the interval expired so that the next call
+        // checks again.
         let at = at.filter(|at| *at > compacted.max(0))?;
         self.since_ms = Some(now_ms);
         self.running = Some((at, now_ms));
         Some(Progress { retention: self.retention, revision: at, took_ms: None })
     }
 
-    /// Whether time alone can bring a compaction about.
+    /// Returns whether a compaction can become due without further writes.
     pub fn has_work(&self, revision: i64, compacted: i64) -> bool {
         match self.retention {
             Retention::Time { .. } => revision > compacted.max(0),
@@ -125,7 +128,8 @@ impl Compactor {
         }
     }
 
-    /// The history begins at `compacted` now: says so if that was asked for here.
+    /// Records that the history is compacted up to `compacted`. Returns the completion event if
+    /// this compactor's pending compaction is covered.
     pub fn compacted(&mut self, now_ms: u64, compacted: i64) -> Option<Progress> {
         let (revision, since_ms) = self.running.filter(|(revision, _)| *revision <= compacted)?;
         self.running = None;
@@ -138,7 +142,8 @@ impl Compactor {
 mod tests {
     use super::*;
 
-    /// A leader whose revision is the time in milliseconds; (when, at which revision) it compacts.
+    /// Simulates a leader whose revision equals the time in milliseconds. Returns the time and
+    /// revision of each compaction.
     fn compactions(retention: Retention, until_ms: u64, step_ms: u64) -> Vec<(u64, i64)> {
         let mut compactor = Compactor::new(retention);
         let (mut compacted, mut all) = (-1, Vec::new());
@@ -161,7 +166,7 @@ mod tests {
             assert!(all.len() as u64 >= 8 * ms / interval_ms, "{all:?}");
             for (now_ms, revision) in all {
                 let kept_ms = now_ms - revision as u64;
-                let slack_ms = interval_ms / LOOKS + step_ms;
+                let slack_ms = interval_ms / SAMPLES_PER_INTERVAL + step_ms;
                 assert!((ms..=ms + slack_ms).contains(&kept_ms), "{now_ms}: {kept_ms} ms are kept");
             }
         }
@@ -184,7 +189,7 @@ mod tests {
         let retention = Retention::Time { ms: 1_000 };
         let started = Progress { retention, revision: 7, took_ms: None };
         assert_eq!(compactor.look(5_000, 9, -1, true), Some(started));
-        // It got lost: once more, an interval later.
+        // The proposal is lost, so the compactor retries one interval later.
         assert_eq!(compactor.look(5_900, 9, -1, true), None);
         assert!(compactor.look(6_000, 9, -1, true).is_some());
         assert_eq!(compactor.compacted(6_100, 3), None, "somebody else's");

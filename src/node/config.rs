@@ -1,7 +1,7 @@
-//! What a member is told once, at its start: who it is, and its knobs with etcd's defaults.
+//! A member's identity and tuning parameters, with etcd's defaults.
 //!
-//! Times in milliseconds. Nothing here changes while the process runs, and nothing is checked:
-//! `cli::config` has done that.
+//! Times are in milliseconds. The values are fixed while the process runs. They are validated by
+//! `cli::config`, not here.
 
 use super::compactor::Retention;
 use super::rest::Rests;
@@ -12,57 +12,60 @@ use crate::raft;
 use crate::types::prng::Prng;
 use crate::types::{ClusterId, GroupId, Incarnation, NodeId, limits};
 
-/// A day: whoever has deleted the wrong keyspace hears of it by then.
+/// One day, which is long enough to notice that the wrong keyspace was deleted.
 const DELETED_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// What a member is, and its knobs. Times in milliseconds.
+/// A member's identity and tuning parameters. Times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// Drawn anew at each start of the process: names its requests and its read rounds.
+    /// Random ID of this process, chosen at each start. It distinguishes the process's requests and
+    /// read-index rounds from those of others.
     pub origin: u64,
-    /// Seeds the election timeouts and the ids drawn for leases.
+    /// Seeds the election timeouts and the generated lease IDs.
     pub seed: u64,
     pub name: String,
     pub client_urls: Vec<String>,
-    /// etcd's heartbeat interval: one raft tick.
+    /// Duration of one Raft tick (etcd's heartbeat interval).
     pub tick_ms: u64,
     pub election_ticks: u32,
     pub pre_vote: bool,
     pub bounds: raft::Bounds,
     pub trim: TrimPolicy,
     pub rests: Rests,
-    /// At twice this many bytes beyond the store, writes wait for a checkpoint.
+    /// Writes wait for a checkpoint once the entries not yet checkpointed reach twice this size.
     pub tail_bytes: u64,
-    /// Limit on the writes that wait for a leader or a checkpoint; it applies separately to forwarded ones.
+    /// Limit on the writes that wait for a leader or a checkpoint; it applies separately to
+    /// forwarded ones.
     pub waiting_bytes_max: usize,
     /// Limit on the events that wait in all watch streams of one keyspace.
     pub watch_bytes_max: usize,
     pub request_bytes_max: usize,
-    /// 0 is unlimited.
+    /// Storage quota of the member; 0 means unlimited.
     pub quota_bytes: u64,
-    /// What the disk must keep free for writes that add data.
+    /// Free disk space below which writes that add data are refused.
     pub disk_reserve_bytes: u64,
     pub pending_max: usize,
     pub strict_reconfig: bool,
     pub learners_max: usize,
     /// How long a peer must have been connected to count as healthy (etcd: 5 s).
     pub healthy_ms: u64,
-    /// How often the rest of a long lease is put into the log; `None` is never (etcd's default).
+    /// Interval between checkpoints of long leases' remaining TTLs in the Raft log. `None` disables
+    /// them (etcd's default).
     pub lease_checkpoint_ms: Option<u64>,
-    /// How long a deleted keyspace can be called back.
+    /// How long a deleted keyspace can be undeleted.
     pub deleted_grace_ms: u64,
-    /// After so long a silent member's copies of keyspaces are made anew on others.
+    /// How long a member may be silent before its replicas are recreated on other members.
     pub lost_ms: u64,
-    /// How much history the leader keeps; `None` is all.
+    /// How much history automatic compaction keeps. `None` disables it.
     pub auto_compaction: Option<Retention>,
     pub upgrade: UpgradeConfig,
 }
 
 impl CoreConfig {
-    /// etcd's defaults.
+    /// Creates a configuration with etcd's defaults.
     pub fn new(
         cluster: ClusterId,
         node: NodeId,
@@ -105,32 +108,35 @@ impl CoreConfig {
         }
     }
 
-    /// What a group's replica is told of the knobs.
-    pub(super) fn of_group(&self, group: GroupId) -> raft::Config {
+    /// Returns the Raft configuration for this member's replica of `group`.
+    pub(super) fn raft_config(&self, group: GroupId) -> raft::Config {
         let seed = Prng::stream(self.seed ^ group.0.rotate_left(32), "election").next_u64();
         let mut config = raft::Config::new(self.node, group, seed, encode_conf_change);
         config.election_ticks = self.election_ticks;
         if group != GroupId::ROOT {
-            config.heartbeat_ticks = self.further_heartbeat_ticks();
+            config.heartbeat_ticks = self.non_root_heartbeat_ticks();
         }
         config.pre_vote = self.pre_vote;
         config.bounds = self.bounds;
         config
     }
 
-    /// Thousands of further groups may be awake: three of their heartbeats in an election timeout will do.
-    pub(super) fn further_heartbeat_ticks(&self) -> u32 {
+    /// Returns the heartbeat interval of non-root groups, in ticks. Thousands of them may be awake,
+    /// and three heartbeats per election timeout are enough.
+    pub(super) fn non_root_heartbeat_ticks(&self) -> u32 {
         (self.election_ticks / 3).clamp(1, 3)
     }
 
+    /// Returns the election timeout in milliseconds.
     pub fn election_ms(&self) -> u64 {
         self.tick_ms * u64::from(self.election_ticks)
     }
-    /// How long a request may take (etcd: 5 s and twice the election timeout).
+    /// Returns the request timeout in milliseconds: as in etcd, 5 s plus two election timeouts.
     pub fn request_ms(&self) -> u64 {
         5_000 + 2 * self.election_ms()
     }
-    /// etcd's smallest TTL: one and a half election timeouts, in whole seconds.
+    /// Returns the minimum lease TTL: as in etcd, 1.5 election timeouts, rounded up to whole
+    /// seconds.
     pub fn ttl_seconds_min(&self) -> i64 {
         i64::try_from((self.election_ms() * 3).div_ceil(2000)).unwrap_or(i64::MAX)
     }

@@ -1,12 +1,12 @@
-//! One member's core: everything it decides, as one function of what happens to it.
+//! The core: a deterministic state machine that makes all of a member's decisions.
 //!
-//! `handle` takes one action; `end_turn` gives what should be done. Between the two nothing
-//! leaves, so that all that has arrived shares one turn: one WAL batch, one frame per peer, one
-//! read round per group.
+//! `handle` processes one action, and `end_turn` returns the resulting effects. Nothing is emitted
+//! in between, so all actions of one iteration share one WAL batch, one frame per peer and one
+//! read-index round per group.
 //!
-//! The core never blocks and never touches a disk, a socket or a clock. Requests it cannot serve
-//! yet wait here, bounded in number and in time; every request is answered once, unless it is
-//! cancelled.
+//! The core never blocks and never uses a disk, socket or clock. Requests that it cannot serve yet
+//! wait here, limited in number and by a timeout. Every request is answered exactly once, unless it
+//! is cancelled.
 
 use super::action::{Action, Answer, NotAdmitted, StopReason, Token};
 use super::backpressure::Backpressure;
@@ -26,7 +26,7 @@ use super::lessor::SCAN_MS;
 use super::moves::Moves;
 use super::news;
 use super::reads::{ROUND_RETRY_MS, Reader};
-use super::requests::{INSIDE_SEQ, Request, RequestKind};
+use super::requests::{INTERNAL_SEQ, Request, RequestKind};
 use super::upgrade::Upgrade;
 use super::weights::Weights;
 use crate::multiraft::apply::{AppliedBatch, Pressure};
@@ -47,40 +47,43 @@ use crate::types::{
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Ticks made up for after a pause: more would only make a member that was paused campaign
-/// before it has read what came in meanwhile.
+/// Maximum number of Raft ticks to catch up after a pause. With more, a paused member would start
+/// an election before reading the messages that arrived in the meantime.
 const TICKS_AT_ONCE_MAX: u64 = 2;
-/// Up to so many requests are counted again after every turn where tests run.
+/// Debug builds check the core's invariants only while at most this many requests are pending.
 const REQUESTS_COUNTED_MAX: usize = 1_000;
 
-/// What the core counts; every field only grows.
+/// Monotonic counters of the core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreCounters {
     pub frames_refused: u64,
     pub snapshots_fetched: u64,
-    /// Logs whose start was made up for at boot: the member had stopped between a raft snapshot's
-    /// checkpoint and the log's new start.
+    /// Number of log starts repaired at boot, because the member had stopped after checkpointing a
+    /// Raft snapshot but before writing the log's new start.
     pub log_starts_amended: u64,
 }
 
-/// See the module's documentation.
+/// The deterministic state machine that makes all of a member's decisions. Feed it with `handle`
+/// and collect its effects with `end_turn`.
 #[derive(Debug)]
 pub struct Core {
     pub(super) config: CoreConfig,
     pub(super) host: Host,
     pub(super) outbox: Outbox,
-    /// What this turn has come to so far: what is wanted, whose role has changed, why to stop.
+    /// The effects of the current iteration so far. `roles` and `stop_reason` are added when it
+    /// ends.
     pub(super) out: Vec<Effect>,
     pub(super) roles: Vec<SoftState>,
-    pub(super) stop_for: Option<StopReason>,
+    pub(super) stop_reason: Option<StopReason>,
     pub(super) groups: Folding<Group>,
-    /// Groups that rest and are to wake with one of the next ticks.
-    pub(super) roused: BTreeSet<GroupId>,
-    /// Of these, those in which this member is to take over from an absent leader: they wake first.
-    pub(super) inherited: BTreeSet<GroupId>,
-    /// Groups in which something may fall due although they rest.
+    /// Quiesced groups that are queued to wake on one of the next ticks.
+    pub(super) groups_to_wake: BTreeSet<GroupId>,
+    /// The groups in `groups_to_wake` in which this member should take over from an absent leader.
+    /// They wake first.
+    pub(super) groups_to_take_over: BTreeSet<GroupId>,
+    /// Groups that may have timed work even while they are quiesced.
     pub(super) timed: BTreeSet<GroupId>,
-    /// Further groups whose logs are longer than the store needs, and what it holds of each.
+    /// Non-root groups whose Raft logs could be trimmed further, with their checkpointed index.
     pub(super) untrimmed: BTreeMap<GroupId, LogIndex>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) root: Arc<RootState>,
@@ -90,16 +93,17 @@ pub struct Core {
     pub(super) scanned_ms: u64,
     pub(super) requests: BTreeMap<u64, Request>,
     pub(super) tokens: Map<Token, u64>,
-    /// Groups with proposals or reads that raft has not been given yet.
-    pub(super) asking: BTreeSet<GroupId>,
-    /// (deadline, request) in order; requests that are done are skipped.
+    /// Groups with proposals or reads that have not been passed to Raft yet.
+    pub(super) groups_to_flush: BTreeSet<GroupId>,
+    /// Deadline and sequence number of each request, in order. Entries of finished requests are
+    /// skipped.
     pub(super) deadlines: VecDeque<(u64, u64)>,
-    /// Bytes of proposals that wait here for a leader.
+    /// Total size of the parked proposals.
     pub(super) parked_bytes: usize,
     pub(super) backpressure: Backpressure,
-    /// What the proposals that are not answered yet are taken to add to the store.
-    pub(super) promised_bytes: u64,
-    /// The client that waits for the end of a defragmentation.
+    /// Estimated bytes that the pending proposals will add to the store.
+    pub(super) pending_bytes: u64,
+    /// The request that is waiting for the running defragmentation.
     pub(super) defragmenting: Option<Token>,
     pub(super) next_seq: u64,
     pub(super) next_context: u64,
@@ -108,40 +112,42 @@ pub struct Core {
     pub(super) disk: DiskState,
     pub(super) deletions: Deletions,
     pub(super) publishing: Option<u64>,
-    /// Checked changes that another one keeps from being proposed.
+    /// Validated membership changes that are waiting for another change to finish.
     pub(super) confs_waiting: VecDeque<WaitingConf>,
     pub(super) stopping_since_ms: Option<u64>,
     pub(super) removal: Option<Removal>,
-    /// The disk is an older copy: why it stops, and when. Until then it tells the leaders.
-    pub(super) forgot: Option<(StopReason, u64)>,
-    /// Logs of groups that the store's checkpoint does not hold: of some whose creation is about
-    /// to be applied (again), and of those that are destroyed or have moved away.
+    /// Set if the data directory turns out to be an outdated copy: the stop reason and the time to
+    /// stop. The delay lets this member inform the leaders first.
+    pub(super) outdated_copy_stop: Option<(StopReason, u64)>,
+    /// Raft logs of groups that are not in the store's checkpoint: groups whose creation has yet to
+    /// be applied or replayed, and groups that were destroyed or moved away.
     pub(super) orphans: BTreeMap<GroupId, raft::Boot>,
-    /// Deleted keyspaces, and while this member leads group 1 when they are to end for good.
+    /// Deleted keyspaces. While this member leads the root group, each has the time at which it is
+    /// destroyed permanently.
     pub(super) deleted: BTreeMap<GroupId, Option<u64>>,
-    /// Destroyed groups whose logs go once no checkpoint holds them.
-    pub(super) doomed: BTreeSet<GroupId>,
+    /// Destroyed groups whose Raft logs are dropped once no checkpoint contains the group.
+    pub(super) logs_to_drop: BTreeSet<GroupId>,
     pub(super) moves: Moves,
     pub(super) weights: Weights,
     pub(super) leaders: Leaders,
     pub(super) upgrade: Upgrade,
     /// No dropped proposal is logged before this time.
-    pub(super) tell_dropped_at_ms: u64,
+    pub(super) log_dropped_at_ms: u64,
     pub(super) counters: CoreCounters,
 }
 
-/// One group's replica at start: what the WAL and the store's checkpoint say.
+/// The state of one replica at startup, recovered from the WAL and the store's checkpoint.
 #[derive(Debug)]
 pub struct GroupStart {
     pub group: GroupId,
     pub boot: raft::Boot,
-    /// The state as the applier opened it (`Applier::boot_batch`).
+    /// The applied state when the store was opened (`Applier::boot_batch`).
     pub state: AppliedBatch,
 }
 
 impl Core {
-    /// `orphans` are the logs found beside those of `starts`; of each only what the log itself
-    /// says counts.
+    /// Creates the core from the recovered replicas in `starts`. `orphans` are the Raft logs of
+    /// groups that the store does not contain; only their fields that come from the WAL are used.
     pub fn new(
         config: CoreConfig,
         starts: Vec<GroupStart>,
@@ -158,13 +164,13 @@ impl Core {
             entry.follow_hash(state.sampled_hashes);
             entry.alarms = state.alarms.clone().unwrap_or_default();
             (entry.revision, entry.compacted) = (state.revision, state.view.compact_revision());
-            entry.held_bytes = state.view.bytes();
+            entry.used_bytes = state.view.bytes();
             for &change in &state.lease_changes {
                 entry.lessor.changed(change, 0);
             }
             pressure = state.pressure;
             groups.insert(group, entry);
-            host.add(config.of_group(group), boot);
+            host.add(config.raft_config(group), boot);
             if alone {
                 host.step(group, Input::Campaign);
             }
@@ -172,7 +178,7 @@ impl Core {
         let prng = Prng::stream(config.seed, "leases");
         let next_context = Prng::stream(config.origin, "reads").next_u64();
         let gone = root.removed.contains(&config.node);
-        let doomed = orphans.keys().copied().filter(|g| root.catalogue.is_destroyed(*g)).collect();
+        let logs_to_drop = orphans.keys().copied().filter(|g| root.catalogue.is_destroyed(*g)).collect();
         let deleted = root
             .catalogue
             .groups
@@ -185,10 +191,10 @@ impl Core {
             outbox: Outbox::default(),
             out: Vec::new(),
             roles: Vec::new(),
-            stop_for: None,
+            stop_reason: None,
             groups,
-            roused: BTreeSet::new(),
-            inherited: BTreeSet::new(),
+            groups_to_wake: BTreeSet::new(),
+            groups_to_take_over: BTreeSet::new(),
             timed: BTreeSet::new(),
             untrimmed: BTreeMap::new(),
             peers: BTreeMap::new(),
@@ -199,13 +205,13 @@ impl Core {
             scanned_ms: 0,
             requests: BTreeMap::new(),
             tokens: Map::default(),
-            asking: BTreeSet::new(),
+            groups_to_flush: BTreeSet::new(),
             deadlines: VecDeque::new(),
             parked_bytes: 0,
             backpressure: Backpressure::default(),
-            promised_bytes: 0,
+            pending_bytes: 0,
             defragmenting: None,
-            next_seq: INSIDE_SEQ,
+            next_seq: INTERNAL_SEQ,
             next_context,
             prng,
             pressure,
@@ -215,27 +221,27 @@ impl Core {
             confs_waiting: VecDeque::new(),
             stopping_since_ms: None,
             removal: gone.then(Removal::default),
-            forgot: None,
+            outdated_copy_stop: None,
             orphans,
             deleted,
-            doomed,
+            logs_to_drop,
             moves: Moves::default(),
             weights: Weights::default(),
             leaders: Leaders::default(),
             upgrade: Upgrade::new(),
-            tell_dropped_at_ms: 0,
+            log_dropped_at_ms: 0,
             counters: CoreCounters::default(),
         }
     }
 
-    /// What time it is. A driver says so before the actions of every turn, not only with ticks:
-    /// what is timed from a stale clock (a lease that was granted after a stalled disk) would
-    /// end early.
+    /// Advances the core's clock. The driver must call this at the start of every iteration, not
+    /// only on ticks. Otherwise a lease granted after a disk stall would be timed from a stale
+    /// clock and expire early.
     pub fn at(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
     }
 
-    /// Takes one thing that happened.
+    /// Processes one action. Its effects are returned by the next `end_turn`.
     pub fn handle(&mut self, action: Action) {
         match action {
             Action::Tick { now_ms } => self.tick(now_ms),
@@ -293,7 +299,7 @@ impl Core {
             Action::Defragment { token } => self.defragment(token),
             Action::Defragmented => {
                 if let Some(token) = self.defragmenting.take() {
-                    // It gives up while a checkpoint is held back.
+                    // Defragmentation gives up while a checkpoint is waiting for disk space.
                     let answer = match self.disk.store.missing_bytes {
                         0 => Ok(Answer::Defragmented { began: true }),
                         _ => Err(ApiError::NoSpace),
@@ -308,26 +314,27 @@ impl Core {
             Action::ChunkInstalled(installed) => self.chunk_installed(installed),
             Action::SnapshotDurable { group, meta } => self.snapshot_durable(group, meta),
             Action::SnapshotRefused { group, meta } => self.refuse_fetch(group, meta.index),
-            Action::ToldRemoved { by, agreed } => self.told_removed(by, agreed),
+            Action::ToldRemoved { by, agreed } => self.peer_reported_removal(by, agreed),
             Action::Stop => self.stop(),
         }
     }
 
-    /// What should be done about everything handled since the last turn.
+    /// Ends the iteration and returns the effects of all actions handled during it, in execution
+    /// order.
     pub fn end_turn(&mut self) -> Vec<Effect> {
-        // What the groups yield can make the core step them again (a leader appears, and requests
-        // were waiting for one): all of it belongs to this turn. It comes to rest because what is
-        // dropped waits for the next tick or leader.
+        // Raft's output can produce more input, as when a new leader unblocks parked requests, so
+        // repeat until there is none. This terminates because dropped proposals and reads wait for
+        // the next tick or leader.
         loop {
             self.flush();
             let Some(turn) = self.host.drain() else { break };
-            self.digest(turn);
+            self.handle_raft_output(turn);
         }
         let mut effects = std::mem::take(&mut self.out);
         effects.extend(self.host.seal().map(|batch| Effect::Log(LogJob::Write(batch))));
         self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
         self.finish_stop();
-        effects.extend(self.stop_for.take().map(Effect::Stop));
+        effects.extend(self.stop_reason.take().map(Effect::Stop));
         if !effects.is_empty() || !self.roles.is_empty() {
             let (roles, stepped) = (std::mem::take(&mut self.roles), self.host.take_stepped());
             effects.insert(0, Effect::Roles { roles, stepped });
@@ -337,38 +344,39 @@ impl Core {
         effects
     }
 
-    /// What holds at the end of every turn. Counting again takes as long as there are requests:
-    /// only tests and the simulator do.
+    /// Asserts the invariants that hold after every iteration. This is linear in the number of
+    /// requests, so it runs only with debug assertions (tests and the simulator).
     fn check(&self) {
         if !cfg!(debug_assertions) || self.requests.len() > REQUESTS_COUNTED_MAX {
             return;
         }
         assert!(self.groups.keys().copied().eq(self.host.groups()), "a group without a replica");
-        self.check_rest();
+        self.check_quiesced();
         let requests = || self.requests.values();
         let parked: usize = requests().map(Request::parked_bytes).sum();
         assert_eq!(parked, self.parked_bytes, "bytes of parked proposals");
-        let promised: u64 = requests().map(|request| request.cost).sum();
-        assert_eq!(promised, self.promised_bytes, "what unanswered proposals will store");
+        let pending_costs: u64 = requests().map(|request| request.cost).sum();
+        assert_eq!(pending_costs, self.pending_bytes, "estimated bytes of pending proposals");
         let tokens = self.requests.iter().filter_map(|(seq, request)| Some((request.token?, seq)));
         let known = tokens.filter(|(token, seq)| self.tokens.get(token) == Some(seq)).count();
         assert_eq!(known, self.tokens.len(), "every waiting client has one request");
         assert_eq!(requests().filter(|request| request.token.is_some()).count(), known);
         let asks = |entry: &Group| !entry.outgoing.is_empty() || entry.reads.is_queued();
-        let asking =
+        let groups_to_flush =
             self.groups.unfolded().filter(|(_, entry)| asks(entry)).map(|(group, _)| group);
         assert!(
-            asking.into_iter().all(|group| self.asking.contains(group)),
-            "nobody asks for a group"
+            groups_to_flush.into_iter().all(|group| self.groups_to_flush.contains(group)),
+            "a group with queued work is not scheduled for a flush"
         );
         let timed = requests().all(|request| self.groups.contains_key(&request.group));
         assert!(timed, "a request outlives its group");
     }
 
-    /// Whether a frame of `from`, whose data directory is `incarnation` (none: the handshake has held
-    /// it to the one that it was met with), may be taken. A member this one has not heard of is let
-    /// in: it may have been added after what this one has applied, and the handshake has seen to it
-    /// that it belongs to the cluster.
+    /// Checks whether to accept messages from `from`, whose data directory is `incarnation`. An
+    /// unset `incarnation` passes, because the handshake has then pinned the peer to the directory
+    /// that it was first seen with. An unknown member passes too: it may have been added in an
+    /// entry that is not applied here yet, and the handshake has verified that it belongs to the
+    /// cluster.
     pub fn admit(&self, from: NodeId, incarnation: Incarnation) -> Result<(), NotAdmitted> {
         if self.root.removed.contains(&from) {
             return Err(NotAdmitted::RemovedMember);
@@ -381,29 +389,35 @@ impl Core {
         }
     }
 
+    /// Returns the core's configuration.
     pub fn config(&self) -> &CoreConfig {
         &self.config
     }
+    /// Returns the applied root state: the membership and the catalogue.
     pub fn root(&self) -> &Arc<RootState> {
         &self.root
     }
-    /// What is counted, and how many messages of raft have left.
+    /// Returns the counters and the number of Raft messages sent.
     #[cfg(any(test, feature = "inside"))]
     pub fn counters(&self) -> (CoreCounters, u64) {
         (self.counters, self.host.messages_out())
     }
+    /// Returns the group's leader and term and this member's role, or `None` if it has no replica.
     pub fn soft(&self, group: GroupId) -> Option<SoftState> {
         self.groups.get(&group).map(|group| group.soft)
     }
+    /// Returns the group's applied index, or `None` if this member has no replica.
     pub fn applied_index(&self, group: GroupId) -> Option<LogIndex> {
         self.groups.get(&group).map(|group| group.applied)
     }
+    /// Returns the group's commit index, or `None` if this member has no replica.
     pub fn commit_index(&self, group: GroupId) -> Option<LogIndex> {
         self.host.replica(group).map(|replica| replica.commit())
     }
-    /// Whether this member is the group's only voter and leads it: then what it has made visible
-    /// is all that was ever acknowledged, and a read needs no round. It holds until a
-    /// configuration with a second voter is in force, which cannot be without this member.
+    /// Returns whether linearizable reads can skip the read-index round. That is the case if this
+    /// member is the group's leader and only voter, because every acknowledged write is then
+    /// visible here. It stays true until a configuration with a second voter takes effect, which
+    /// requires this member.
     pub fn reads_alone(&self, group: GroupId) -> bool {
         let (Some(entry), Some(replica)) = (self.groups.get(&group), self.host.replica(group))
         else {
@@ -411,33 +425,36 @@ impl Core {
         };
         replica.leads_alone()
             && replica.log_term(replica.commit()) == Some(replica.term())
-            // What was committed before this leadership may not be visible yet.
+            // Entries committed in earlier terms may not be applied yet.
             && replica.log_term(entry.applied) == Some(replica.term())
     }
-    /// Whether anybody waits for this member's heartbeats in the group.
+    /// Returns whether this member leads the group and has followers that expect its heartbeats.
     pub fn leads_others(&self, group: GroupId) -> bool {
         let entry = self.groups.get(&group);
         entry.is_some_and(|entry| entry.leads() && entry.conf.members().len() > 1)
     }
-    /// Requests not yet answered, reads apart.
+    /// Returns the number of unanswered requests, excluding reads.
     pub fn pending(&self) -> usize {
         self.requests.len()
     }
+    /// Returns the groups that this member has a replica of.
     pub fn group_ids(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.groups.keys().copied()
     }
 
+    /// Returns the Raft status of the group, or `None` if this member has no replica.
     pub fn status(&self, group: GroupId) -> Option<raft::Status> {
         self.host.replica(group).map(|replica| replica.status())
     }
-    /// What the log holds of a group, and its last entry, also while the group's creation is not applied again.
+    /// Returns the group's hard state and last log index, even if the group's creation has not been
+    /// replayed yet.
     pub fn logged(&self, group: GroupId) -> Option<(HardState, LogIndex)> {
         let replica = self.status(group).map(|raft| {
             (HardState { term: raft.term, vote: raft.vote, commit: raft.commit }, raft.last)
         });
         replica.or_else(|| self.orphans.get(&group).map(|log| (log.hard, log.last)))
     }
-    /// Whether the group's state is on its way here from another member.
+    /// Returns whether this member is fetching a Raft snapshot of the group.
     #[cfg(any(test, feature = "inside"))]
     pub fn is_fetching(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|entry| entry.fetch.is_some())
@@ -455,23 +472,23 @@ impl Core {
         }
         let due = due.min(TICKS_AT_ONCE_MAX);
         for _ in 0..due {
-            self.wake_roused();
+            self.wake_queued();
             self.host.tick();
         }
         self.time_out_requests();
         let groups = self.host.awake();
-        let mut pulse = (due > 0 && self.has_pulse()).then(Pulse::default);
-        // Once through all: of thousands, the first has left the processor's caches before the last is done.
+        let mut pulse = (due > 0 && self.sends_node_heartbeats()).then(Pulse::default);
+        // Use a single pass: with thousands of groups, a second pass would miss the CPU cache.
         for &group in &groups {
             if let Some(pulse) = pulse.as_mut().filter(|_| group != GroupId::ROOT) {
-                self.review_rest(group, pulse);
+                self.review_quiescence(group, pulse);
             }
             if self.host.is_awake(group) {
                 self.tick_group(group, due);
             }
         }
         if let Some(pulse) = pulse {
-            self.send_pulse(&pulse);
+            self.send_node_heartbeat(&pulse);
         }
         self.retry_lease_asks();
         self.retry_confs();
@@ -486,38 +503,39 @@ impl Core {
                 self.offer_leadership(group);
                 self.review_nospace(group);
             }
-            self.timed.retain(|group| self.groups[group].is_timed());
-            self.end_deleted();
+            self.timed.retain(|group| self.groups[group].has_timed_work());
+            self.destroy_deleted();
             self.plan_moves();
             self.fold();
         }
-        self.tell_forgotten();
+        self.report_forgotten();
         self.tick_leaders();
         self.publish();
         self.release_throttled();
         self.tick_upgrade();
         self.tick_removal();
-        if let Some((stop, _)) = self.forgot.filter(|(_, at)| now >= *at) {
-            self.stop_for = Some(stop);
+        if let Some((stop, _)) = self.outdated_copy_stop.filter(|(_, at)| now >= *at) {
+            self.stop_reason = Some(stop);
         }
         self.tick_stop();
-        self.check_times();
+        self.check_deadlines();
     }
 
     fn tick_group(&mut self, group: GroupId, ticks: u64) {
         (0..ticks).for_each(|_| self.host.tick_group(group));
         self.time_out_transfers(group);
         self.time_out_reads(group);
-        self.lead_newborn(group);
+        self.hurry_first_election(group);
         self.retry_parked(group);
         self.tick_fetch(group);
         self.compare_replicas(group);
-        self.tell_leaderless(group);
+        self.report_leaderless(group);
         self.lead_membership(group);
     }
 
-    /// After a tick nothing waits beyond its time, and nothing that may have got lost is left at that.
-    fn check_times(&self) {
+    /// Asserts that, after a tick, no read or membership change is past its deadline and no lease
+    /// request is overdue for a retry.
+    fn check_deadlines(&self) {
         if !cfg!(debug_assertions) || self.requests.len() > REQUESTS_COUNTED_MAX {
             return;
         }
@@ -534,7 +552,8 @@ impl Core {
         assert!(!self.confs_waiting.iter().any(is_late), "a change waits beyond its time");
     }
 
-    /// Shortens the history, where the operator asked for it. A keyspace that is not served stays as it is.
+    /// Runs automatic compaction if it is configured. Keyspaces that are not serving clients are
+    /// left alone.
     fn compact_history(&mut self, group: GroupId) {
         let retention = match self.root.catalogue.groups.get(&group).map(|it| &it.keyspace) {
             Some(keyspace) if keyspace.phase != Phase::Serving => None,
@@ -546,15 +565,17 @@ impl Core {
         let Some(retention) = retention else { return entry.compactor = None };
         let (revision, compacted, leads) = (entry.revision, entry.compacted, entry.leads());
         let compactor = entry.compactor.get_or_insert_with(|| Compactor::new(retention));
-        // What it has seen stays true: a shorter time frees space at once.
+        // Keep the compactor's samples when the retention changes, so that a shorter retention
+        // frees space immediately.
         compactor.retention = retention;
         let Some(progress) = compactor.look(now, revision, compacted, leads) else { return };
         self.out.push(Effect::Tell(Told::Compacts(group, progress)));
         let compact =
             Command::Compact(CompactRequest { revision: progress.revision, physical: false });
-        // Who starts the server may do what root may; where users count, only root may compact.
+        // With auth enabled, only root may compact. The operator who configured the server has
+        // root's rights.
         let root = Some(Caller { user: ROOT.to_string(), auth_revision: 0 });
-        self.propose_inside_as(group, root, compact, RequestKind::Proposal);
+        self.propose_internal_as(group, root, compact, RequestKind::Proposal);
     }
 
     fn frame(&mut self, from: NodeId, incarnation: Incarnation, message: NodeMessage) {
@@ -570,7 +591,7 @@ impl Core {
                 for mut message in messages {
                     if message.from != from {
                         self.counters.frames_refused += 1;
-                    } else if self.is_of_this_life(&message)
+                    } else if self.is_for_current_replica(&message)
                         && self.admits_forwarded(&mut message)
                         && self.disk_admits(&mut message)
                     {
@@ -581,9 +602,9 @@ impl Core {
                                 }
                             }
                             MessageBody::Propose { data }
-                                if self.keeps_proposals(message.group) =>
+                                if self.must_buffer_proposals(message.group) =>
                             {
-                                self.keep_proposals(message.group, data);
+                                self.buffer_proposals(message.group, data);
                             }
                             _ => self.host.receive(message),
                         }
@@ -598,19 +619,19 @@ impl Core {
                 self.snapshot_gone(from, group, id, meta_index);
             }
             NodeMessage::LeaseAsk { group, id, lease, renew } => {
-                self.lease_asked(from, group, id, lease, renew);
+                self.lease_request_received(from, group, id, lease, renew);
             }
-            NodeMessage::LeaseTold { group: _, id, outcome } => self.lease_told(id, outcome),
+            NodeMessage::LeaseTold { group: _, id, outcome } => self.lease_reply_received(id, outcome),
             NodeMessage::StateHashes { group, hashes } => {
                 if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
-                    entry.agreement.told(from, hashes);
+                    entry.agreement.record(from, hashes);
                 }
             }
             NodeMessage::VersionReport(report) => self.version_reported(from, report),
             NodeMessage::PrepareVersion { version, is_automatic } => {
                 self.prepare_version(version, is_automatic);
             }
-            NodeMessage::MembershipAsk { id, change } => self.membership_asked(from, id, &change),
+            NodeMessage::MembershipAsk { id, change } => self.membership_request_received(from, id, &change),
             NodeMessage::MembershipRefused { id, error } => {
                 if id.origin == self.config.origin
                     && self.requests.get(&id.seq).is_some_and(Request::is_membership)
@@ -642,18 +663,18 @@ impl Core {
         }
     }
 
-    /// Since when the stream to `peer` has been up without a break.
+    /// Returns when the current connection to `peer` came up, or `None` if it is down.
     pub(super) fn connected_since(&self, peer: NodeId) -> Option<u64> {
         self.peers.get(&peer).filter(|peer| peer.up).map(|peer| peer.since_ms)
     }
 
-    /// Hands what has gathered to the groups.
+    /// Passes the queued proposals and reads to their Raft groups.
     fn flush(&mut self) {
-        if self.asking.is_empty() {
+        if self.groups_to_flush.is_empty() {
             return;
         }
-        let (now, asking) = (self.now_ms, std::mem::take(&mut self.asking));
-        for id in asking {
+        let (now, groups_to_flush) = (self.now_ms, std::mem::take(&mut self.groups_to_flush));
+        for id in groups_to_flush {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             self.host.wake(id);
             if !group.outgoing.is_empty() {
@@ -666,12 +687,12 @@ impl Core {
                 self.host.step(id, Input::ReadIndex { context });
             }
             if group.reads.is_queued() {
-                self.asking.insert(id);
+                self.groups_to_flush.insert(id);
             }
         }
     }
 
-    fn digest(&mut self, turn: crate::multiraft::turn::Turn) {
+    fn handle_raft_output(&mut self, turn: crate::multiraft::turn::Turn) {
         for message in turn.messages {
             self.outbox.raft(message);
         }
@@ -682,7 +703,7 @@ impl Core {
         for (group, note) in turn.notes {
             if let raft::Note::OlderCopy { acked, last } = note {
                 let stop = StopReason::OlderCopy { acked, last };
-                self.forgot.get_or_insert((stop, self.now_ms + self.config.election_ms()));
+                self.outdated_copy_stop.get_or_insert((stop, self.now_ms + self.config.election_ms()));
             }
             self.out.push(Effect::Tell(Told::Note(group, note)));
         }
@@ -696,7 +717,7 @@ impl Core {
         for (group, context) in turn.reads_dropped {
             let now = self.now_ms;
             self.group_mut(group).reads.dropped(context, now);
-            self.asking.insert(group);
+            self.groups_to_flush.insert(group);
         }
         for (group, data, reason) in turn.dropped {
             self.proposals_dropped(group, data, reason);
@@ -716,7 +737,7 @@ impl Core {
     }
 
     pub(super) fn group_mut(&mut self, group: GroupId) -> &mut Group {
-        self.groups.get_mut(&group).expect("the host has only groups of this core")
+        self.groups.get_mut(&group).expect("every group of the host is known to the core")
     }
 
     fn soft_state(&mut self, soft: SoftState) {
@@ -732,27 +753,28 @@ impl Core {
             group.counts_from = leads_from;
             group.mover = None;
             if self.root.catalogue.is_drained(self.config.node) {
-                self.leaders.to_give_back.insert(soft.group);
+                self.leaders.to_rebalance.insert(soft.group);
             }
-            self.count_leases(soft.group);
+            self.start_lease_timers(soft.group);
         } else if soft.role != Role::Leader && before.role == Role::Leader {
             group.lessor.demote();
             group.counts_from = None;
             group.sending.clear();
             group.deposed_ticks = election_ticks;
         }
-        self.tell_leader(before.leader, soft);
+        self.report_leader(before.leader, soft);
         let group = self.group_mut(soft.group);
         if leader_changed {
-            group.forget_comparisons();
+            group.reset_hash_comparison();
         }
         if leader_changed && !soft.leader.is_none() {
             group.led_since_ms = now;
             for waiting in group.reads.leader_changed() {
-                // Further groups change leaders without a fault: their clients' reads ask the next one.
+                // Non-root groups change leaders in normal operation, so retry client reads with
+                // the new leader instead of failing them.
                 if soft.group != GroupId::ROOT && matches!(waiting.reader, Reader::Client(_)) {
                     self.group_mut(soft.group).reads.push(waiting);
-                    self.asking.insert(soft.group);
+                    self.groups_to_flush.insert(soft.group);
                 } else {
                     self.fail_read(soft.group, waiting, ApiError::LeaderChanged);
                 }
@@ -760,13 +782,13 @@ impl Core {
         }
         let has_lost = before.role == Role::Candidate && soft.role == Role::Follower;
         if has_lost && before.term == soft.term {
-            // The votes were split. If the next campaigns come in turn they will not be.
+            // The vote was split. Stagger the next campaigns so that it does not split again.
             self.hurry_election(soft.group, 1);
         }
         self.transfers_seen(soft);
         if !soft.leader.is_none() {
             self.retry_parked(soft.group);
-            self.pass_on_kept();
+            self.forward_buffered();
             self.publish();
         }
         self.roles.push(soft);
@@ -777,7 +799,7 @@ impl Core {
         let now = self.now_ms;
         self.pressure = batch.pressure;
         self.release_throttled();
-        // It may have been destroyed since the job ran.
+        // The group may have been destroyed since the job ran.
         let Some(entry) = self.groups.get_mut(&group) else { return };
         entry.applied = entry.applied.max(index);
         entry.state_hash = (entry.applied, batch.state_hash);
@@ -788,19 +810,20 @@ impl Core {
             let has_nospace = |all: &[(_, _)]| all.iter().any(|it| it.1 == AlarmKind::NoSpace);
             entry.is_disarmed |= has_nospace(&entry.alarms) && !has_nospace(&alarms);
             entry.alarms = alarms;
-            entry.nospace_told_ms = None;
+            entry.nospace_proposed_ms = None;
         }
         (entry.revision, entry.compacted) = (batch.revision, batch.view.compact_revision());
-        entry.is_disarmed &= batch.view.bytes() <= entry.held_bytes;
-        entry.held_bytes = batch.view.bytes();
+        entry.is_disarmed &= batch.view.bytes() <= entry.used_bytes;
+        entry.used_bytes = batch.view.bytes();
         let done = entry.compactor.as_mut().and_then(|c| c.compacted(now, entry.compacted));
         self.out.extend(done.map(|done| Effect::Tell(Told::Compacts(group, done))));
         if let Some(meta) = &batch.replaced {
             entry.lessor.clear();
             entry.replaced = meta.index;
         }
-        // Raft hears of a fetched state when it is durable. A job that was on its way came after
-        // it: its entries were passed over, and nothing can be said of the changes among them.
+        // A job that was already queued when a snapshot was installed had its entries skipped, so
+        // its configuration changes are unknown. Do not report it to Raft, which learns of the
+        // snapshot once that is durable.
         let overtaken = index <= entry.replaced;
         for change in batch.lease_changes {
             entry.lessor.changed(change, now);
@@ -813,7 +836,8 @@ impl Core {
             self.root = root.clone();
             self.out.push(Effect::Root(root));
         }
-        // First: whoever asked this very member to remove itself is told that it is done.
+        // Respond before `root_changed`, so that a client that asked this member to remove itself
+        // gets a success.
         for result in batch.results {
             self.answer_applied(result);
         }
@@ -823,11 +847,11 @@ impl Core {
         if !overtaken {
             self.host.applied(group, index, batch.confs);
         }
-        self.count_leases(group);
+        self.start_lease_timers(group);
         self.serve_reads(group);
     }
 
-    /// Looks at what a new membership means for this member and its requests.
+    /// Updates this member's groups and requests after the root state has changed.
     fn root_changed(&mut self, before: &RootState) {
         let node = self.config.node;
         self.follow_catalogue();
@@ -835,19 +859,19 @@ impl Core {
         self.follow_version();
         let bound = self.root.members.get(&node).and_then(|member| member.incarnation);
         if bound.is_some_and(|bound| bound != self.config.incarnation) {
-            self.stop_for = Some(StopReason::IncarnationRefused);
+            self.stop_reason = Some(StopReason::IncarnationRefused);
         }
         let root = self.root.clone();
         for group in root.catalogue.changed_since(&before.catalogue) {
             self.host.wake(group);
-            // Who was called back and is deleted again has all the time there is.
+            // A keyspace that is undeleted and deleted again gets a full new grace period.
             match root.catalogue.phase(group) {
                 Phase::Deleted => _ = self.deleted.entry(group).or_default(),
                 _ => _ = self.deleted.remove(&group),
             }
         }
         if (&root.members, &root.departing) != (&before.members, &before.departing) {
-            self.rouse(|core, group| core.is_changing(group));
+            self.queue_wakes(|core, group| core.is_changing(group));
         }
         if root.catalogue.sites != before.catalogue.sites {
             self.review_leaders();
@@ -855,12 +879,13 @@ impl Core {
         self.moves.settled = None;
         for group in self.host.awake() {
             self.retry_parked(group);
-            self.count_leases(group);
+            self.start_lease_timers(group);
         }
     }
 
-    /// Frees the logs up to what both checkpoints hold, but not after a state that a follower is
-    /// still fetching: it would need another one at once.
+    /// Trims the Raft logs up to the indexes that both checkpoints cover. Keeps the entries after a
+    /// snapshot that a follower is still fetching, because the follower would otherwise need
+    /// another snapshot immediately.
     pub(super) fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
         for (group, held) in held {
             let mut index = held;
@@ -878,9 +903,10 @@ impl Core {
             for (from, _) in entry.sending.values() {
                 index = index.min(*from);
             }
-            // Followers that are slow can be sent the state instead.
+            // When disk space is short, keep no extra entries: slow followers can be sent a
+            // snapshot instead.
             let is_short = !self.has_spare_disk();
-            let keeps_nothing = is_short || self.rests_everywhere(group);
+            let keeps_nothing = is_short || self.is_quiesced_everywhere(group);
             self.host.trim(group, index, keeps_nothing);
             if keeps_nothing && self.groups[&group].sending.is_empty() {
                 self.untrimmed.remove(&group);
@@ -890,7 +916,8 @@ impl Core {
         }
     }
 
-    /// No checkpoint speaks of a keyspace that is folded.
+    /// Retries the postponed trims. Checkpoints do not report evicted keyspaces, so they would not
+    /// trigger a retry.
     pub(super) fn trim_again(&mut self) {
         let held = std::mem::take(&mut self.untrimmed);
         self.trim(held.into_iter().collect());

@@ -1,11 +1,13 @@
-//! Admits a deletion only if the disk has room for it.
+//! Admits a deletion only if the disk has enough space for it.
 //!
-//! Deleting keys first takes space (`mvcc::Deletion`). A deletion may use half of what is free, so that the
-//! compaction that follows has the other half. A larger one is refused before it is proposed, with the number of
-//! keys that would fit. If nothing is left to compact, a small deletion is admitted however full the disk is;
-//! otherwise the store could not be emptied.
+//! Deleting keys uses space before it frees any (`mvcc::Deletion`). A deletion may use half of the
+//! free space, which leaves the other half for the following compaction. A larger deletion is
+//! refused before it is proposed, with the number of keys that would fit. If nothing is left to
+//! compact, a small deletion is admitted however full the disk is; otherwise the store could not be
+//! emptied.
 //!
-//! The core cannot read the trees. Where the size of a range or lease matters, the state lane counts it first.
+//! The core cannot read the trees. If the size of a range or lease matters, the apply worker
+//! computes it first.
 
 use super::action::Token;
 use super::core::Core;
@@ -16,7 +18,7 @@ use crate::types::auth::Caller;
 use crate::types::{ApiError, Command, GroupId};
 use std::collections::BTreeMap;
 
-/// What a deletion may always use when nothing is left to compact.
+/// Bytes that a deletion may always use when nothing is left to compact.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
 
 /// A client's command, before it is proposed.
@@ -28,33 +30,34 @@ pub struct Unproposed {
     pub(super) command: Command,
 }
 
-/// A deletion on its way to the state lane and back.
+/// A deletion that the core sends to the apply worker to have its cost computed.
 #[derive(Debug)]
 pub struct Counting {
     pub(super) request: Unproposed,
     pub(super) deletion: Deletion,
     pub(super) limit: u64,
-    /// Filled in by the state lane.
+    /// Filled in by the apply worker.
     pub(super) cost: DeleteCost,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
-    /// What each proposed deletion will take, by request, and their sum.
-    promised: BTreeMap<u64, u64>,
-    promised_bytes: u64,
+    /// The bytes that each pending deletion needs, by sequence number. `pending_bytes` is their
+    /// sum.
+    pending_costs: BTreeMap<u64, u64>,
+    pending_bytes: u64,
     counting: usize,
 }
 
 impl Deletions {
-    /// The request has ended.
+    /// Releases the space reserved for a request that has ended.
     pub fn forget(&mut self, seq: u64) {
-        self.promised_bytes -= self.promised.remove(&seq).unwrap_or(0);
+        self.pending_bytes -= self.pending_costs.remove(&seq).unwrap_or(0);
     }
 }
 
 impl Core {
-    /// What all deletions that are under way may take together.
+    /// Returns the bytes that all pending deletions may use together.
     fn deletion_limit(&self, group: GroupId) -> u64 {
         let limit = self.store_free_bytes().saturating_sub(self.config.disk_reserve_bytes / 8) / 2;
         let entry = &self.groups[&group];
@@ -62,13 +65,13 @@ impl Core {
         if is_compacted { limit.max(LAST_RESORT_BYTES) } else { limit }
     }
 
-    /// Proposes the command unless it deletes more than the disk has room for.
+    /// Proposes the command, unless it is a deletion that needs more disk space than is available.
     pub(super) fn propose_within_space(&mut self, request: Unproposed) {
         let Some(deletion) = Deletion::of(&request.command) else {
             return self.propose_checked(request);
         };
         let limit = self.deletion_limit(request.group);
-        let left = limit.saturating_sub(self.deletions.promised_bytes);
+        let left = limit.saturating_sub(self.deletions.pending_bytes);
         if Deletion::cost_at_most(self.pressure.in_use_bytes) <= left {
             return self.propose_checked(request);
         }
@@ -89,14 +92,14 @@ impl Core {
         if let Err(error) = self.check_open(request.group) {
             return self.reply(request.token, Err(error));
         }
-        // One key must be deletable however long it is.
+        // A single key must be deletable regardless of its size.
         let is_usable = limit >= LAST_RESORT_BYTES;
         if cost.bytes > limit && !(cost.keys == 1 && is_usable) {
             let keys_max = cost.keys_in_half.max(is_usable.into());
             let keys_max = u32::try_from(keys_max).unwrap_or(u32::MAX);
             return self.reply(request.token, Err(ApiError::DeleteTooLarge { keys_max }));
         }
-        let others = self.deletions.promised_bytes;
+        let others = self.deletions.pending_bytes;
         if others > 0 && others + cost.bytes > self.deletion_limit(request.group) {
             return self.reply(request.token, Err(ApiError::TooManyRequests));
         }
@@ -107,8 +110,8 @@ impl Core {
         let seq = request.token.0;
         self.propose_checked(request);
         if self.requests.contains_key(&seq) {
-            self.deletions.promised.insert(seq, bytes);
-            self.deletions.promised_bytes += bytes;
+            self.deletions.pending_costs.insert(seq, bytes);
+            self.deletions.pending_bytes += bytes;
         }
     }
 }

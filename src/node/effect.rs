@@ -1,15 +1,15 @@
-//! What one part of a member wants of another, or of the world outside. The parts (the core and the
-//! lanes) reach each other in no other way.
+//! The outputs of the core and the workers. They communicate with each other and with the outside
+//! world only through effects.
 //!
 //! ```text
-//!  core ──► log      write and sync, read          log ──► core     persisted, entries
-//!       ──► state    apply, pin, defragment        state ► core     applied, saved, room
-//!       ──► store    serve and take in states            ► store    checkpoints, pinned states
-//!       ──► outside  messages, answers             store ► state    checkpoint done, state fetched
+//!  core ──► WAL      write and sync, read        WAL ──► core     persisted, entries
+//!       ──► apply    apply, pin, defragment      apply ► core     applied, checkpointed, space
+//!       ──► store    serve, install snapshots          ► store    checkpoints, pinned snapshots
+//!       ──► outside  messages, responses         store ► apply    checkpoint done, snapshot ready
 //! ```
 //!
-//! Effects are acted on in the order in which they are given. That order is decided here, once, for
-//! whoever drives a member: threads in production, events in the simulator.
+//! Effects must be executed in the order in which they are returned. This module defines that order
+//! for both drivers: the server's threads and the simulator's event loop.
 
 use super::action::{Action, Answer, Difference, NotAdmitted, StopReason, Token};
 use super::compactor::Progress;
@@ -18,7 +18,7 @@ use super::lanes::log::LogJob;
 use super::lanes::state::{Compacted, StateJob};
 use super::lanes::store::StoreJob;
 use super::news::News;
-use super::requests::INSIDE_SEQ;
+use super::requests::INTERNAL_SEQ;
 use crate::btree::Sizes;
 use crate::multiraft::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
 use crate::multiraft::checkpoint::Causes;
@@ -36,6 +36,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+/// An output of the core or of a worker, for the driver to execute.
 #[derive(Debug)]
 pub enum Effect {
     Core(Action),
@@ -43,19 +44,19 @@ pub enum Effect {
     State(StateJob),
     Store(StoreJob),
 
-    /// Who leads what, as of this turn, and how far logs are committed: known here before anything
-    /// leaves. A round that is no longer needed must not be skipped once a second voter has heard of
-    /// its membership.
+    /// Publishes the roles and commit indexes as of this iteration. It comes before any message is
+    /// sent, because a sole voter must stop skipping read-index rounds before a second voter learns
+    /// that it has been added.
     Roles {
         roles: Vec<SoftState>,
-        /// Groups to which anything has happened.
+        /// The groups that were stepped.
         stepped: BTreeMap<GroupId, Stepped>,
     },
     Send {
         to: NodeId,
         message: NodeMessage,
     },
-    /// The same for a piece of a state, which may take its time.
+    /// Like `Send`, but for snapshot chunks, which are not latency-sensitive.
     SendPiece {
         to: NodeId,
         message: NodeMessage,
@@ -64,77 +65,80 @@ pub enum Effect {
         token: Token,
         answer: Result<Answer, ApiError>,
     },
-    /// The membership has changed: streams should be looked at again.
+    /// The root state has changed, so peer connections must be updated to match the membership.
     Root(Arc<RootState>),
-    /// A peer's frames were refused: tell it and close the stream.
+    /// A peer's message was rejected. The driver closes the connection, and the next handshake
+    /// gives the peer the reason.
     Refuse(NodeId, NotAdmitted),
 
-    /// Something was applied: `publish` says what comes of it.
+    /// A batch was applied. `publish` expands it into further effects.
     Publish(Box<AppliedBatch>),
-    /// What readers see from now on. An older view holds on to pages that are free otherwise.
+    /// Replaces the view that readers see. An outdated view keeps otherwise free pages from being
+    /// reused.
     View {
         group: GroupId,
         applied: LogIndex,
         view: KeyspaceView,
     },
-    /// How full things are.
+    /// Publishes the store's space usage.
     Pressure(Pressure),
     Tokens {
         group: GroupId,
         applied: LogIndex,
         changes: Vec<TokenChange>,
     },
-    /// For watchers. Nobody is woken for it yet.
+    /// Queues events for watchers without waking them; `Wake` follows.
     Events {
         group: GroupId,
         events: Events,
     },
-    /// Watchers of the group have something to take.
+    /// Wakes the group's watch streams that have something to send.
     Wake(GroupId),
 
-    /// For people: nothing is done about it.
+    /// An event for logs and metrics only.
     Tell(Told),
-    /// The member cannot or need not go on.
+    /// The member must stop.
     Stop(StopReason),
 }
 
-/// What has happened to the keys of a group.
+/// The watch events of one applied batch.
 #[derive(Debug, Default)]
 pub struct Events {
-    /// Per revision, ascending.
+    /// The events of each revision, in ascending order.
     pub events: Vec<(i64, Vec<Event>)>,
     /// The newest revision.
     pub revision: i64,
     pub has_prev_kv: bool,
-    /// The state has been replaced or loaded: the events do not say all that has happened.
+    /// The state was replaced by a snapshot or loaded from a backup, so `events` is incomplete.
     pub has_leapt: bool,
 }
 
+/// An event that is reported in logs and metrics, and has no other effect.
 #[derive(Debug)]
 pub enum Told {
     Note(GroupId, raft::Note),
     Difference(GroupId, Difference),
     News(News),
-    /// A compaction that this member does by itself.
+    /// An automatic compaction by this member has started or finished.
     Compacts(GroupId, Progress),
-    /// NOSPACE is about to be taken back: there is room again.
+    /// Space is available again, and the NOSPACE alarm is about to be disarmed.
     Room(GroupId),
     /// The free space of the disks, or what the member does about it, has changed.
     Disk(DiskReport),
     /// A snapshot that was being fetched does not fit on the disk. It is tried again later.
     SnapshotTooLarge(GroupId),
-    /// A state is pinned for a follower.
+    /// A Raft snapshot was pinned for a follower.
     Offered {
         group: GroupId,
         to: NodeId,
         meta: SnapshotMeta,
     },
-    /// A fetched state has taken the place of the old one.
+    /// A fetched Raft snapshot has replaced the group's state.
     Installed {
         group: GroupId,
         meta: SnapshotMeta,
     },
-    /// A checkpoint is durable, and has written so much.
+    /// A checkpoint is durable. Carries the bytes that it wrote, by cause.
     Saved(Causes),
     Compacted(Compacted),
     Defragments {
@@ -149,14 +153,14 @@ pub enum Told {
 }
 
 impl Effect {
-    /// Where it stands among the effects of one turn of the core: those of one place stay as they came.
-    /// Nothing is behind a disk that need not wait for it.
+    /// Returns the sort key that orders the effects of one iteration; the sort is stable. WAL jobs
+    /// come late, so that nothing waits for the disk unnecessarily.
     pub(super) fn place(&self) -> u8 {
         match self {
             Effect::Roles { .. } => 0,
             Effect::Send { .. } => 1,
             Effect::State(StateJob::Apply(_)) => 2,
-            // Before the answers: who has changed the membership finds it changed.
+            // Before the responses, so that a client that changed the membership sees its change.
             Effect::Root(_) => 3,
             Effect::Answer { .. } => 4,
             Effect::Log(LogJob::Write(_)) => 6,
@@ -167,9 +171,10 @@ impl Effect {
     }
 }
 
-/// What comes of an applied batch: first the state, then the events, then the answers. Who has the
-/// answer to a put and then begins to watch "from now on" is not told of that put any more. Watchers are
-/// woken last: there may be thousands, and whoever writes can go on meanwhile.
+/// Expands an applied batch into effects: first the new view, then the watch events, then the
+/// responses. This order ensures that a client that starts a watch at the current revision after
+/// its put has returned does not receive that put. Watchers are woken last, because there may be
+/// thousands and writers should not wait for them.
 pub fn publish(mut batch: Box<AppliedBatch>) -> Vec<Effect> {
     let (group, applied) = (batch.group, batch.index);
     let mut effects = vec![
@@ -191,11 +196,11 @@ pub fn publish(mut batch: Box<AppliedBatch>) -> Vec<Effect> {
     effects
 }
 
-/// Answers the clients of applied entries, save those whom the core answers: because it has to act on
-/// the outcome first, or because the request is its own. The core hears of all, but its thread may be
-/// waiting for the disk by now.
+/// Responds to the clients of applied entries directly, because the core's thread may be blocked on
+/// the disk. Skips internal requests and outcomes that the core must act on first; the core answers
+/// those. The core is notified of all entries.
 pub(super) fn answer(entries: &mut [AppliedEntry], effects: &mut Vec<Effect>) {
-    for entry in entries.iter_mut().filter(|entry| entry.id.seq < INSIDE_SEQ) {
+    for entry in entries.iter_mut().filter(|entry| entry.id.seq < INTERNAL_SEQ) {
         let is_settled = matches!(entry.result, Ok(Outcome::Reply(_)) | Err(_));
         if is_settled {
             let result = std::mem::replace(&mut entry.result, Ok(Outcome::Answered));

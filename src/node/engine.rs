@@ -1,5 +1,5 @@
-//! The whole synchronous member: the core and the lanes beside it. Its owner drives it: the simulator
-//! makes every step an event of its own, the async shell takes it apart and puts the pieces on threads.
+//! The synchronous part of a member: the core and its workers. The simulator runs each step as a
+//! separate event, and the async runtime moves the parts to separate threads.
 
 use super::core::Core;
 use super::lanes::{LogLane, StateLane, StoreLane};
@@ -9,8 +9,8 @@ use std::fmt;
 #[cfg(any(test, feature = "inside"))]
 use {super::effect::Effect, crate::types::StorageError};
 
-/// See the module's documentation. Every field is `Send` and shares with the others nothing but
-/// the store's pages, so that a shell may move them to threads of their own.
+/// A member's core and workers. Every field is `Send`, and the fields share only the store's pages,
+/// so the runtime can move them to separate threads.
 pub struct Engine {
     pub core: Core,
     pub log: LogLane,
@@ -19,7 +19,7 @@ pub struct Engine {
     pub lock: Box<dyn DiskLock>,
 }
 
-/// In brief: the whole is megabytes of nodes and pages.
+/// Prints only a summary, because the full state is megabytes of nodes and pages.
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let groups: Vec<GroupId> = self.core.group_ids().collect();
@@ -31,7 +31,7 @@ impl fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Hands an effect to the part that it is for. What is for the outside comes back.
+    /// Routes an effect to the core or a worker. Returns the effect if it is for the outside world.
     #[cfg(any(test, feature = "inside"))]
     pub fn take(&mut self, effect: Effect) -> Option<Effect> {
         match effect {
@@ -44,7 +44,8 @@ impl Engine {
         None
     }
 
-    /// Lets each lane do what it can until there is something to act on; nothing when all are done.
+    /// Steps the workers until one produces effects, and returns those effects. Returns an empty
+    /// list when all workers are idle.
     #[cfg(any(test, feature = "inside"))]
     pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect>, StorageError> {
         let mut effects = Vec::new();
@@ -63,7 +64,7 @@ impl Engine {
     }
 }
 
-/// The pieces may be moved to threads.
+/// Asserts at compile time that the parts can be moved to other threads.
 const _: () = {
     const fn send<T: Send>() {}
     send::<Core>();

@@ -1,5 +1,5 @@
-//! The follower's side of a raft snapshot, as the core sees it: which state is being fetched from
-//! whom, one chunk at a time, with an end in any case.
+//! The core's side of fetching a Raft snapshot from the leader, one chunk at a time. Every fetch
+//! eventually completes or is aborted.
 
 use super::core::Core;
 use super::effect::{Effect, Told};
@@ -12,13 +12,14 @@ use crate::types::message::SnapshotMeta;
 use crate::types::{GroupId, LogIndex, NodeId};
 use bytes::Bytes;
 
-/// A chunk that has not come by then is asked for again.
+/// Time after which a chunk that has not arrived is requested again.
 const CHUNK_RETRY_MS: u64 = 2_000;
-/// A fetch without any progress for this long is over.
+/// Time without progress after which a fetch is aborted.
 const FETCH_IDLE_MS: u64 = 20_000;
-/// States fetched at once; the others wait their turn.
+/// Maximum number of concurrent snapshot fetches. Others are queued.
 const FETCHES_MAX: usize = 4;
-/// The leader keeps its log for a fetching follower at most this long.
+/// Maximum time for which the leader retains log entries for a follower that is fetching a
+/// snapshot.
 const SENDING_MS: u64 = 600_000;
 
 #[derive(Debug)]
@@ -34,13 +35,13 @@ pub(super) struct Fetch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Others go first.
+    /// Waiting for other fetches to finish.
     Queued,
-    /// A chunk was asked for.
+    /// Waiting for a requested chunk.
     Asking,
-    /// The installer has a chunk.
+    /// Waiting for the installer to write a chunk.
     Loading,
-    /// All chunks are in: the applier and a checkpoint have it.
+    /// All chunks have arrived. Waiting for the snapshot to be applied and checkpointed.
     Finishing,
 }
 
@@ -49,7 +50,8 @@ impl Core {
         let InstallWanted { group, from, meta } = wanted;
         let now = self.now_ms;
         match self.groups.get(&group).and_then(|entry| entry.fetch.as_ref()) {
-            // What is nearly done is not thrown away; the leader offers again if it must.
+            // Do not abort a fetch that is nearly done. The leader offers another snapshot if it is
+            // still needed.
             Some(fetch) if fetch.state == State::Finishing => {
                 self.host.step(group, Input::SnapshotRefused { index: meta.index });
                 return;
@@ -84,16 +86,16 @@ impl Core {
         let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
         for (group, _) in queued.into_iter().take(FETCHES_MAX.saturating_sub(busy.len())) {
             let now = self.now_ms;
-            let fetch = self.group_mut(group).fetch.as_mut().expect("it was there a moment ago");
+            let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");
             fetch.state = State::Asking;
             fetch.progress_ms = now;
             let meta = fetch.meta.clone();
             self.install(InstallStep::Begin { group, meta });
-            self.ask_chunk(group);
+            self.request_chunk(group);
         }
     }
 
-    fn ask_chunk(&mut self, group: GroupId) {
+    fn request_chunk(&mut self, group: GroupId) {
         let now = self.now_ms;
         let Some(fetch) = &mut self.group_mut(group).fetch else { return };
         fetch.state = State::Asking;
@@ -140,19 +142,20 @@ impl Core {
         fetch.cursor = cursor;
         fetch.progress_ms = now;
         if !last {
-            return self.ask_chunk(group);
+            return self.request_chunk(group);
         }
-        // The log may have come as far by itself meanwhile; then the state is of no use.
+        // The snapshot is obsolete if the Raft log has caught up to its index in the meantime.
         let commit = self.host.replica(group).map(|replica| replica.commit());
         if commit.is_none_or(|commit| commit >= index) {
             return self.refuse_fetch(group, index);
         }
-        self.group_mut(group).fetch.as_mut().expect("it was there a moment ago").state =
+        self.group_mut(group).fetch.as_mut().expect("it was just looked up").state =
             State::Finishing;
         self.install(InstallStep::Finish { group });
     }
 
-    /// The state is part of a durable checkpoint: now the log may start there.
+    /// Notifies Raft that the snapshot is in a durable checkpoint, so that the log may start at its
+    /// index.
     pub(super) fn snapshot_durable(&mut self, group: GroupId, meta: SnapshotMeta) {
         self.counters.snapshots_fetched += 1;
         self.disk.fetch_pause_ms = 0;
@@ -182,7 +185,8 @@ impl Core {
         }
     }
 
-    /// The fetch has failed, or the applier did not want what it brought.
+    /// Aborts the fetch of the snapshot at `index`, and notifies Raft that the snapshot was not
+    /// installed.
     pub(super) fn refuse_fetch(&mut self, group: GroupId, index: LogIndex) {
         if let Some(entry) = self.groups.get_mut(&group)
             && entry.fetch.as_ref().is_some_and(|fetch| fetch.meta.index == index)
@@ -199,8 +203,8 @@ impl Core {
         let Some(fetch) = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref()) else {
             return;
         };
-        // The leader that offered it leads no more. Until the fetch is over this replica takes no
-        // entries, which the new leader may need it for; it offers its own state if it must.
+        // Abort if the leader has changed. This replica accepts no entries during a fetch, and the
+        // new leader may need it for a quorum. That leader offers its own snapshot if necessary.
         let leader = self.groups[&group].soft.leader;
         if fetch.state != State::Finishing && !leader.is_none() && leader != fetch.from {
             let index = fetch.meta.index;
@@ -213,11 +217,11 @@ impl Core {
             let index = fetch.meta.index;
             self.refuse_fetch(group, index);
         } else if now >= fetch.asked_ms + CHUNK_RETRY_MS {
-            self.ask_chunk(group);
+            self.request_chunk(group);
         }
     }
 
-    /// The leader's side: the state at `meta` is pinned for `to`.
+    /// On the leader: records that the snapshot `meta` is pinned for `to`, and notifies Raft.
     pub(super) fn snapshot_ready(&mut self, group: GroupId, to: NodeId, meta: SnapshotMeta) {
         let until = self.now_ms + SENDING_MS;
         if let Some(entry) = self.groups.get_mut(&group) {

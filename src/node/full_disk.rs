@@ -6,15 +6,17 @@
 //! | full | refuses its own clients' writes that add data, hands over leadership and does not accept it |
 //! | exhausted | also stops replicating entries that add data; the leader sees them as lost and sends them again |
 //!
-//! The NOSPACE alarm makes every replica refuse writes, so a full member raises it only if its group cannot commit
-//! without it. Members do not tell each other about their disks. A member infers that it is needed when
+//! The NOSPACE alarm makes every replica refuse writes, so a full member raises it only if its
+//! group cannot commit without that member. Members do not exchange their disk states. A member
+//! infers that it is needed when
 //!
 //! - the other voters are not a quorum;
 //! - it leads, and no follower has accepted leadership;
-//! - it has refused an entry, and the leader still has not committed that entry an election timeout later.
+//! - it has refused an entry, and the leader still has not committed that entry an election timeout
+//!   later.
 //!
-//! Other full members then add their own alarms, and each withdraws its alarm once the members without one are a
-//! quorum. All of this ends by itself when there is room again.
+//! Other full members then add their own alarms, and each withdraws its alarm once the members
+//! without one are a quorum. The member recovers automatically when space is freed.
 
 use super::core::Core;
 use super::effect::{Effect, Told};
@@ -34,35 +36,41 @@ use std::fmt;
 
 /// The WAL is measured again after this many bytes were accepted for it.
 const MEASURE_AFTER_BYTES: u64 = 1 << 20;
-/// How long a follower that the quorum needs keeps accepting entries. The alarm is applied well within that time.
+/// How long a follower that the quorum needs keeps accepting entries. The alarm is applied well
+/// within that time.
 const NEEDED_MS: u64 = 5_000;
-/// After withdrawing its alarm, a full member does not add it to another member's for this long.
+/// After withdrawing its alarm, a full member waits this long before raising it again in response
+/// to another member's alarm.
 const REJOIN_MS: u64 = 30_000;
-/// Pauses before a snapshot that did not fit is fetched again.
+/// Minimum and maximum backoff before fetching a snapshot that did not fit on the disk again.
 const FETCH_PAUSE_MS: (u64, u64) = (2_000, 30_000);
 
-/// The state of a member's disks, for the log, Status and metrics.
+/// The state of a member's disks, for log output, the Status RPC and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskReport {
-    /// What the store can still use: the file system's free space, free pages and the reserve file.
+    /// Bytes that the store can still use: the file system's free space, free pages and the reserve
+    /// file.
     pub store_free_bytes: u64,
-    /// The same for the WAL, with its spare segments.
+    /// Bytes that the WAL can still use, including its spare segments.
     pub wal_free_bytes: u64,
-    /// How much more each needs before writes are accepted again. Both are 0 unless the member is full.
+    /// Bytes that must be freed for the store before writes are accepted again. This and
+    /// `wal_lacks_bytes` are 0 unless the member is full.
     pub store_lacks_bytes: u64,
     pub wal_lacks_bytes: u64,
-    /// What a checkpoint that is held back lacks.
+    /// Bytes that must be freed before a postponed checkpoint can run.
     pub checkpoint_lacks_bytes: u64,
-    /// The member refuses entries that the others have committed.
+    /// Whether the member is refusing entries that the other members have committed.
     pub is_left_behind: bool,
 }
 
 impl DiskReport {
+    /// Returns whether the member refuses writes for lack of disk space.
     pub fn is_full(&self) -> bool {
         self.store_lacks_bytes > 0 || self.wal_lacks_bytes > 0
     }
 
-    /// What stays the same while only the numbers change.
+    /// Returns the report's state without the byte counts, for detecting changes that are worth
+    /// logging.
     pub fn condition(&self) -> [bool; 4] {
         let (store, wal) = (self.store_lacks_bytes > 0, self.wal_lacks_bytes > 0);
         [store, wal, self.checkpoint_lacks_bytes > 0, self.is_left_behind]
@@ -97,15 +105,15 @@ impl fmt::Display for DiskReport {
     }
 }
 
-/// A full member's part in one group.
+/// A full member's state in one group.
 #[derive(Debug, Default)]
-struct Standing {
-    /// Followers that were offered leadership, and when the last offer has run out.
+struct GroupDiskState {
+    /// Followers that were offered leadership. The latest offer expires at `offer_ends_ms`.
     offered: Vec<NodeId>,
     offer_ends_ms: u64,
-    /// No follower is left to offer it to.
+    /// Whether this member leads and has no follower left to offer leadership to.
     is_stuck_leading: bool,
-    /// Since when it refuses an entry that is not committed.
+    /// Since when this member has been refusing an uncommitted entry.
     refuses_since_ms: Option<u64>,
     needed_until_ms: u64,
     is_left_behind: bool,
@@ -115,13 +123,13 @@ struct Standing {
 pub(super) struct DiskState {
     pub store: StoreSpace,
     wal: WalSpace,
-    /// A batch waits for room.
+    /// Whether a WAL batch is waiting for disk space.
     is_wal_blocked: bool,
     /// Bytes accepted for the WAL since it was measured.
     wal_accepted: u64,
     is_measuring: bool,
     pub is_full: bool,
-    standings: BTreeMap<GroupId, Standing>,
+    group_states: BTreeMap<GroupId, GroupDiskState>,
     /// Groups in which this member's alarm was raised for the disk, not for a quota.
     pub alarmed: BTreeSet<GroupId>,
     rejoin_at_ms: u64,
@@ -133,7 +141,7 @@ pub(super) struct DiskState {
 }
 
 impl Core {
-    /// What the store has left once it has written what only memory and the WAL hold so far.
+    /// Returns the bytes that the store will have left after checkpointing its dirty pages.
     pub(super) fn store_free_bytes(&self) -> u64 {
         match self.disk.store.missing_bytes {
             0 => self.pressure.free_bytes.saturating_sub(self.pressure.dirty_bytes),
@@ -149,11 +157,12 @@ impl Core {
         self.disk.wal.writable_bytes.saturating_sub(self.disk.wal_accepted)
     }
 
-    /// What the store and the WAL lack of so many quarters of their reserves.
+    /// Returns how many bytes the store and the WAL each lack to have `quarters`/4 of their
+    /// reserves free.
     fn lacking_bytes(&self, quarters: u64) -> (u64, u64) {
         let reserve = self.config.disk_reserve_bytes / 4 * quarters;
         let StoreSpace { expiry_bytes, missing_bytes } = self.disk.store;
-        let wanted = [expiry_bytes, missing_bytes, self.promised_bytes];
+        let wanted = [expiry_bytes, missing_bytes, self.pending_bytes];
         let store = wanted.into_iter().fold(reserve, u64::saturating_add);
         let wal = (reserve / 2).saturating_sub(self.wal_free_bytes());
         (store.saturating_sub(self.store_free_bytes()), wal.max(self.disk.is_wal_blocked.into()))
@@ -172,9 +181,9 @@ impl Core {
             || self.wal_writable_bytes() < eighth
     }
 
-    /// Counts `bytes` against the WAL if they fit. The last of its space is kept for votes and for the records that
-    /// release segments.
-    pub(super) fn take_wal_room(&mut self, bytes: u64) -> bool {
+    /// Charges `bytes` to the WAL's free space, and returns false if they do not fit. A small
+    /// remainder is reserved for votes and for the records that release segments.
+    pub(super) fn reserve_wal_space(&mut self, bytes: u64) -> bool {
         let kept = self.config.disk_reserve_bytes / 256;
         let fits = !self.disk.is_wal_blocked && self.wal_writable_bytes() >= bytes + kept;
         if fits {
@@ -199,7 +208,8 @@ impl Core {
         self.review_disk();
     }
 
-    /// Brings the level up to date. A full member needs a quarter more than its reserve to accept writes again.
+    /// Updates the disk level. For hysteresis, a full member needs 5/4 of its reserve free to
+    /// accept writes again.
     pub(super) fn review_disk(&mut self) {
         let is_full = self.lacking_bytes(if self.disk.is_full { 5 } else { 4 }) != (0, 0);
         let reserve_bytes = self.config.disk_reserve_bytes;
@@ -208,17 +218,17 @@ impl Core {
             self.out.push(Effect::State(StateJob::SpacePolicy(policy)));
         }
         if std::mem::replace(&mut self.disk.is_full, is_full) != is_full {
-            self.disk.standings.clear();
+            self.disk.group_states.clear();
             self.report_disk();
             self.host.awake().into_iter().for_each(|group| self.offer_leadership(group));
         }
     }
 
-    /// Runs with every scan. Other programs write to the same disks.
+    /// Rechecks the disks on every periodic scan, because other programs write to them too.
     pub(super) fn scan_disk(&mut self) {
         self.measure_wal();
         self.review_disk();
-        self.disk.standings.retain(|group, _| self.groups.contains_key(group));
+        self.disk.group_states.retain(|group, _| self.groups.contains_key(group));
         self.disk.alarmed.retain(|group| self.groups.contains_key(group));
         self.report_disk();
         if (1..=self.now_ms).contains(&self.disk.fetch_at_ms) {
@@ -235,7 +245,7 @@ impl Core {
             store_lacks_bytes: store,
             wal_lacks_bytes: wal,
             checkpoint_lacks_bytes: self.disk.store.missing_bytes,
-            is_left_behind: self.disk.standings.values().any(|it| it.is_left_behind),
+            is_left_behind: self.disk.group_states.values().any(|it| it.is_left_behind),
         };
         if std::mem::replace(&mut self.disk.reported, report) != report {
             self.out.push(Effect::Tell(Told::Disk(report)));
@@ -248,42 +258,44 @@ impl Core {
             return;
         }
         let Some(status) = self.status(group) else { return };
-        let standing = self.disk.standings.entry(group).or_default();
+        let group_state = self.disk.group_states.entry(group).or_default();
         if !self.groups[&group].leads() {
-            (standing.offered, standing.is_stuck_leading) = (Vec::new(), false);
+            (group_state.offered, group_state.is_stuck_leading) = (Vec::new(), false);
             return;
         }
-        (standing.refuses_since_ms, standing.is_left_behind) = (None, false);
-        if self.now_ms < standing.offer_ends_ms || !status.transferee.is_none() {
+        (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
+        if self.now_ms < group_state.offer_ends_ms || !status.transferee.is_none() {
             return;
         }
         let alarms = &self.groups[&group].alarms;
         let best = (status.progress.iter())
             .filter(|peer| peer.id != self.config.node && !peer.learner)
             .filter(|peer| self.peers.get(&peer.id).is_none_or(|peer| peer.up))
-            .filter(|peer| !standing.offered.contains(&peer.id))
+            .filter(|peer| !group_state.offered.contains(&peer.id))
             .filter(|peer| !alarms.contains(&(peer.id, AlarmKind::NoSpace)))
             .max_by_key(|peer| (peer.active, peer.matched, peer.id));
-        standing.is_stuck_leading = best.is_none();
+        group_state.is_stuck_leading = best.is_none();
         if let Some(best) = best {
-            standing.offered.push(best.id);
-            // Proposals wait during a transfer. They get a turn before the next one.
-            standing.offer_ends_ms = self.now_ms + self.config.election_ms() + SCAN_MS / 2;
+            group_state.offered.push(best.id);
+            // Proposals are blocked during a transfer, so leave a gap for them before the next
+            // offer.
+            group_state.offer_ends_ms = self.now_ms + self.config.election_ms() + SCAN_MS / 2;
             self.host.step(group, Input::Transfer(best.id));
         }
     }
 
     /// Whether the member is full and the group cannot commit without it.
     pub(super) fn full_disk_blocks(&self, group: GroupId) -> bool {
-        let is_needed = |it: &Standing| it.is_stuck_leading || self.now_ms < it.needed_until_ms;
+        let is_needed = |it: &GroupDiskState| it.is_stuck_leading || self.now_ms < it.needed_until_ms;
         let conf = &self.groups[&group].conf;
         let is_voter = conf.voters.contains(&self.config.node);
         self.disk.is_full
             && (is_voter && !quorum::holds(conf, |id| id != self.config.node)
-                || self.disk.standings.get(&group).is_some_and(is_needed))
+                || self.disk.group_states.get(&group).is_some_and(is_needed))
     }
 
-    /// Whether the member is full and should say so beside another member's alarm.
+    /// Returns whether this member is full and should add its own NOSPACE alarm to another
+    /// member's.
     pub(super) fn joins_nospace(&self, group: GroupId) -> bool {
         let entry = &self.groups[&group];
         self.disk.is_full
@@ -294,40 +306,44 @@ impl Core {
     }
 
     /// Whether the other members that are connected and have no NOSPACE alarm are a quorum.
-    pub(super) fn others_have_room(&self, group: GroupId) -> bool {
+    pub(super) fn others_have_space(&self, group: GroupId) -> bool {
         let entry = &self.groups[&group];
         quorum::holds(&entry.conf, |id| {
             self.connected_since(id).is_some() && !entry.alarms.contains(&(id, AlarmKind::NoSpace))
         })
     }
 
-    /// A full member withdraws its alarm, and finds out again whether it is needed.
-    pub(super) fn step_aside(&mut self, group: GroupId) {
-        self.disk.standings.remove(&group);
+    /// Resets a full member's state when it withdraws its alarm, so that it determines again
+    /// whether the group needs it.
+    pub(super) fn reset_after_disarm(&mut self, group: GroupId) {
+        self.disk.group_states.remove(&group);
         self.disk.rejoin_at_ms = self.now_ms + REJOIN_MS;
     }
 
-    /// Whether the member refuses entries that the group has committed, so that it would not apply a new one.
+    /// Whether the member refuses entries that the group has committed, so that it would not apply
+    /// a new one.
     pub(super) fn is_left_behind(&self, group: GroupId) -> bool {
-        self.disk.standings.get(&group).is_some_and(|it| it.is_left_behind)
+        self.disk.group_states.get(&group).is_some_and(|it| it.is_left_behind)
     }
 
-    /// Whether Raft gets a peer's message. One that is dropped is like one that the network has lost.
+    /// Returns whether there is enough disk space to pass a peer's message to Raft. Dropping the
+    /// message is equivalent to network loss.
     pub(super) fn disk_admits(&mut self, message: &mut Message) -> bool {
         let group = message.group;
         match &mut message.body {
             MessageBody::TimeoutNow => !self.disk.is_full,
             MessageBody::Propose { data } => {
-                // While there is hope of a successor, proposals are kept for it.
+                // Drop proposals only if no follower can take over. Until then, they are buffered
+                // for the next leader.
                 let is_stuck =
-                    self.disk.standings.get(&group).is_some_and(|it| it.is_stuck_leading);
+                    self.disk.group_states.get(&group).is_some_and(|it| it.is_stuck_leading);
                 if is_stuck
                     && self.is_disk_exhausted()
                     && !self.has_alarm(group, AlarmKind::NoSpace)
                 {
                     data.retain(|data| !adds_data(data));
                 }
-                !data.is_empty() && self.take_wal_room(data.iter().map(|it| it.len() as u64).sum())
+                !data.is_empty() && self.reserve_wal_space(data.iter().map(|it| it.len() as u64).sum())
             }
             MessageBody::Append { commit, entries, .. } if !entries.is_empty() => {
                 self.admits_entries(group, *commit, entries)
@@ -342,10 +358,10 @@ impl Core {
         };
         let bytes = entries.iter().map(|entry| entry.cost() as u64).sum();
         if !self.is_disk_exhausted() {
-            if let Some(standing) = self.disk.standings.get_mut(&group) {
-                (standing.refuses_since_ms, standing.is_left_behind) = (None, false);
+            if let Some(group_state) = self.disk.group_states.get_mut(&group) {
+                (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
             }
-            return self.take_wal_room(bytes);
+            return self.reserve_wal_space(bytes);
         }
         self.review_disk();
         // Under the alarm, entries that would add data are refused when they are applied.
@@ -354,24 +370,25 @@ impl Core {
         };
         let is_harmless = self.has_alarm(group, AlarmKind::NoSpace) || !entries.iter().any(adds);
         let is_admitted =
-            (is_harmless || self.full_disk_blocks(group)) && self.take_wal_room(bytes);
-        let (now, patience_ms) = (self.now_ms, self.config.election_ms());
-        let standing = self.disk.standings.entry(group).or_default();
+            (is_harmless || self.full_disk_blocks(group)) && self.reserve_wal_space(bytes);
+        let (now, timeout_ms) = (self.now_ms, self.config.election_ms());
+        let group_state = self.disk.group_states.entry(group).or_default();
         if is_admitted {
-            // Raft rejects entries after a gap, so those prove nothing.
+            // Raft rejects entries that follow a gap, so admitting those does not show that this
+            // member is catching up.
             if entries[0].index <= last.next() {
-                (standing.refuses_since_ms, standing.is_left_behind) = (None, false);
+                (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
             }
         } else if commit > last {
-            (standing.refuses_since_ms, standing.is_left_behind) = (None, true);
-        } else if now >= *standing.refuses_since_ms.get_or_insert(now) + patience_ms {
-            standing.needed_until_ms = now + NEEDED_MS;
+            (group_state.refuses_since_ms, group_state.is_left_behind) = (None, true);
+        } else if now >= *group_state.refuses_since_ms.get_or_insert(now) + timeout_ms {
+            group_state.needed_until_ms = now + NEEDED_MS;
             self.review_nospace(group);
         }
         is_admitted
     }
 
-    /// The snapshot that is being fetched does not fit. The next attempt comes after a growing pause.
+    /// Doubles the backoff for snapshot fetches, after a snapshot did not fit on the disk.
     pub(super) fn pause_fetches(&mut self) {
         let pause_ms = (2 * self.disk.fetch_pause_ms).clamp(FETCH_PAUSE_MS.0, FETCH_PAUSE_MS.1);
         (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (pause_ms, self.now_ms + pause_ms);

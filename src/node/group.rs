@@ -1,9 +1,8 @@
-//! What the core knows of one group, and of one peer.
-//!
-//! Only kept here: what becomes of it is decided in `core` and its neighbours.
+//! The core's state for one group and for one peer. The logic that uses this state is in `core` and
+//! the modules that extend `Core`.
 
 use super::action::Token;
-use super::agreement::{Agreement, Trail};
+use super::agreement::{Agreement, HashHistory};
 use super::compactor::Compactor;
 use super::fetch::Fetch;
 use super::lessor::Lessor;
@@ -18,57 +17,60 @@ use crate::types::{ConfState, GroupId, LogIndex, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// One group as the core sees it.
+/// The core's state for one Raft group.
 #[derive(Debug)]
 pub(super) struct Group {
     pub soft: SoftState,
-    /// When the leader of now became known.
+    /// When this member learned of the current leader.
     pub led_since_ms: u64,
-    /// For so many ticks more, followers may rest that take this member for their leader.
+    /// Remaining ticks during which quiesced followers may still take this former leader for their
+    /// leader.
     pub deposed_ticks: u32,
     pub leaderless: Option<Leaderless>,
     pub conf: ConfState,
-    /// Applied here and visible to readers.
+    /// The index that is applied on this member and visible to readers.
     pub applied: LogIndex,
     pub state_hash: (LogIndex, u64),
-    /// The same as it grew, to be compared with the others'.
-    pub trail: Trail,
-    /// What of it the leader has been told last, and when.
-    pub trail_told: (LogIndex, u64),
+    /// State hashes at sampled log indexes, for comparing replicas.
+    pub hash_history: HashHistory,
+    /// The applied index of the last hashes sent to the leader, and when they were sent.
+    pub hashes_sent: (LogIndex, u64),
     pub agreement: Agreement,
     pub alarms: Vec<(NodeId, AlarmKind)>,
     pub reads: Reads,
     pub lessor: Lessor,
-    /// Where the history ends and begins, and who shortens it, if anybody does.
+    /// The newest revision; with `compacted`, the bounds of the history that `compactor` shortens.
     pub revision: i64,
     pub compacted: i64,
     pub compactor: Option<Compactor>,
-    /// This member leads, and counts leases only once it has applied this: in front of it are
-    /// keepalives that its predecessors have answered.
+    /// Set on a new leader: the index that it must apply before it starts the lease timers, because
+    /// earlier entries may hold keepalives that previous leaders acknowledged.
     pub counts_from: Option<LogIndex>,
-    /// Up to where a fetched state has taken the place of what was applied.
+    /// Index of the last Raft snapshot that replaced the applied state.
     pub replaced: LogIndex,
-    /// Requests that wait for a leader, oldest first.
+    /// Sequence numbers of the requests that are waiting to be dispatched, oldest first.
     pub parked: VecDeque<u64>,
-    /// Encoded proposals to step at the end of the turn.
+    /// Encoded proposals to pass to Raft at the end of the iteration.
     pub outgoing: Vec<bytes::Bytes>,
     pub fetch: Option<Fetch>,
     pub mover: Option<Box<Mover>>,
-    /// Followers that fetch a state of this index: the log after it is kept for them.
+    /// Followers that are fetching a snapshot, with its index and a deadline. The Raft log after
+    /// that index is retained for them.
     pub sending: BTreeMap<NodeId, (LogIndex, u64)>,
     pub transfers: Vec<(Token, NodeId, u64)>,
-    /// What the keyspace takes of the store, and what proposals on their way will add.
-    pub held_bytes: u64,
-    pub promised_bytes: u64,
-    pub nospace_told_ms: Option<u64>,
+    /// Bytes that the keyspace uses in the store. `pending_bytes` is what pending proposals will
+    /// add.
+    pub used_bytes: u64,
+    pub pending_bytes: u64,
+    pub nospace_proposed_ms: Option<u64>,
     /// Whether NOSPACE was disarmed and the keyspace has not grown since.
     pub is_disarmed: bool,
-    pub corrupt_told_ms: Option<u64>,
-    /// Since when a NOSPACE alarm that this member answers for is out of date.
-    pub roomy_since_ms: Option<u64>,
+    pub corrupt_proposed_ms: Option<u64>,
+    /// Since when a NOSPACE alarm that this member is responsible for disarming has been obsolete.
+    pub nospace_obsolete_since_ms: Option<u64>,
 }
 
-/// All that there is to know of a group at rest.
+/// The compact form of a quiesced `Group` after eviction.
 #[derive(Debug)]
 pub(super) struct Folded {
     soft: SoftState,
@@ -80,7 +82,7 @@ pub(super) struct Folded {
     compactor: Option<Box<Compactor>>,
     counts_from: Option<LogIndex>,
     replaced: LogIndex,
-    held_bytes: u64,
+    used_bytes: u64,
 }
 
 impl Unfold for Group {
@@ -97,12 +99,12 @@ impl Unfold for Group {
             compactor: folded.compactor.as_deref().cloned(),
             counts_from: folded.counts_from,
             replaced: folded.replaced,
-            held_bytes: folded.held_bytes,
+            used_bytes: folded.used_bytes,
             ..Group::new(group, &raft::Boot::default())
         };
         entry.follow_hash(Vec::new());
         if entry.leads() && entry.counts_from.is_none() {
-            // There is no lease to which a time would matter.
+            // An evicted group has no leases, so the time arguments do not matter.
             entry.lessor.promote(0, 0);
         }
         entry
@@ -110,7 +112,7 @@ impl Unfold for Group {
 }
 
 impl Group {
-    /// A group whose state machine has nothing to tell.
+    /// Creates the state of a group with no leases, alarms or data yet.
     pub fn new(group: GroupId, boot: &raft::Boot) -> Group {
         let (leader, role, term) = (NodeId::NONE, Role::Follower, boot.hard.term);
         Group {
@@ -121,8 +123,8 @@ impl Group {
             conf: boot.conf.clone(),
             applied: boot.applied,
             state_hash: (boot.applied, 0),
-            trail: Trail::default(),
-            trail_told: (LogIndex::ZERO, 0),
+            hash_history: HashHistory::default(),
+            hashes_sent: (LogIndex::ZERO, 0),
             agreement: Agreement::default(),
             alarms: Vec::new(),
             reads: Reads::default(),
@@ -138,24 +140,25 @@ impl Group {
             mover: None,
             sending: BTreeMap::new(),
             transfers: Vec::new(),
-            held_bytes: 0,
-            promised_bytes: 0,
-            nospace_told_ms: None,
+            used_bytes: 0,
+            pending_bytes: 0,
+            nospace_proposed_ms: None,
             is_disarmed: false,
-            corrupt_told_ms: None,
-            roomy_since_ms: None,
+            corrupt_proposed_ms: None,
+            nospace_obsolete_since_ms: None,
         }
     }
 
-    /// Of one that rests; `None` while there is more to know. Older hashes, and when what was told, are forgotten.
+    /// Returns the evicted form of a quiesced group, or `None` if the group has state that this
+    /// form cannot hold. Sampled hashes and the times of past reports are dropped.
     pub fn fold(&self, voters: &mut Arc<[NodeId]>) -> Option<Folded> {
         let is_plain = self.conf.has_only_voters()
-            && !self.is_waited_for()
+            && !self.has_pending_work()
             && self.lessor.is_empty()
             && self.alarms.is_empty()
             && self.mover.is_none()
             && self.sending.is_empty()
-            && self.promised_bytes == 0;
+            && self.pending_bytes == 0;
         is_plain.then(|| Folded {
             soft: self.soft,
             led_since_ms: self.led_since_ms,
@@ -166,24 +169,24 @@ impl Group {
             compactor: self.compactor.clone().map(Box::new),
             counts_from: self.counts_from,
             replaced: self.replaced,
-            held_bytes: self.held_bytes,
+            used_bytes: self.used_bytes,
         })
     }
 
-    /// The state has grown up to `applied`; `sampled` are hashes on the way.
+    /// Adds the `sampled` hashes and the current state hash to the hash history.
     pub fn follow_hash(&mut self, mut sampled: Vec<(LogIndex, u64)>) {
         sampled.push(self.state_hash);
-        self.trail.extend(sampled);
+        self.hash_history.extend(sampled);
     }
 
-    /// What replicas have told each other of their hashes may be old.
-    pub fn forget_comparisons(&mut self) {
+    /// Discards the hashes exchanged with other replicas, which may be stale.
+    pub fn reset_hash_comparison(&mut self) {
         self.agreement = Agreement::default();
-        self.trail_told = (LogIndex::ZERO, 0);
+        self.hashes_sent = (LogIndex::ZERO, 0);
     }
 
-    /// Whether something waits here that ticks have to bring to an end.
-    pub fn is_waited_for(&self) -> bool {
+    /// Returns whether the group has pending work that needs ticks to complete or time out.
+    pub fn has_pending_work(&self) -> bool {
         !(self.reads.is_empty()
             && self.parked.is_empty()
             && self.outgoing.is_empty()
@@ -191,14 +194,16 @@ impl Group {
             && self.fetch.is_none())
     }
 
-    /// Whether something may fall due although nobody asks for anything.
-    pub fn is_timed(&self) -> bool {
+    /// Returns whether timed work can become due without any request: lease expiry, disarming an
+    /// alarm or automatic compaction.
+    pub fn has_timed_work(&self) -> bool {
         let has_history = |it: &Compactor| it.has_work(self.revision, self.compacted);
         self.leads() && !self.lessor.is_empty()
             || !self.alarms.is_empty()
             || self.compactor.as_ref().is_some_and(has_history)
     }
 
+    /// Returns whether this member leads the group.
     pub fn leads(&self) -> bool {
         self.soft.role == Role::Leader
     }
@@ -206,7 +211,7 @@ impl Group {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Peer {
-    /// Since when the stream is up, or down.
+    /// Whether the connection is up. `since_ms` is when that last changed.
     pub up: bool,
     pub since_ms: u64,
 }

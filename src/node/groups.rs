@@ -1,13 +1,12 @@
-//! Groups as the catalogue has them: replicas begin and end with it, their logs go when no
-//! checkpoint needs them any more, and their configurations follow the membership (those of placed
-//! groups follow `moves`).
+//! Keeps this member's groups in line with the catalogue. It creates and destroys replicas, drops
+//! Raft logs that no checkpoint needs, and makes each group's configuration follow the membership.
+//! Placed groups follow `moves` instead.
 //!
-//! The order in which a destroyed group goes: the replica at once, its trees with the next
-//! checkpoint, its log only when neither valid checkpoint holds the group. Were the log first, a
-//! start from the older checkpoint would find a group without a log, and could not tell it from
-//! one that was lost. A created group goes the other way: its log may be durable before any
-//! checkpoint holds the group, and then waits at boot as an orphan for its creation to be applied
-//! again.
+//! A destroyed group loses its replica immediately, its trees at the next checkpoint, and its log
+//! only when neither valid checkpoint contains the group. If the log went first, a start from the
+//! older checkpoint would find a group without a log, which looks like data loss. Creation is the
+//! reverse: the log may be durable before any checkpoint contains the group. At boot, such an
+//! orphan log waits for the group's creation to be replayed.
 
 use super::core::Core;
 use super::effect::Effect;
@@ -26,17 +25,17 @@ use crate::types::{
     ApiError, ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, Phase, RootCommand,
 };
 
-/// This member's newest linearizable read of the membership.
+/// The state of this member's latest linearizable read of the membership.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MembershipRead {
     None,
     UnderWay,
-    /// All that was agreed before this time is applied here.
+    /// Every membership change committed before this time is applied on this member.
     AsOf(u64),
 }
 
 impl Core {
-    /// Begins and ends replicas as the catalogue says.
+    /// Creates and destroys replicas to match the catalogue.
     pub(super) fn follow_catalogue(&mut self) {
         let (root, node) = (self.root.clone(), self.config.node);
         let gone: Vec<GroupId> =
@@ -51,13 +50,13 @@ impl Core {
         }
         self.deleted.retain(|group, _| root.catalogue.groups.contains_key(group));
         let orphans = self.orphans.keys().copied();
-        self.doomed.extend(orphans.filter(|group| root.catalogue.is_destroyed(*group)));
+        self.logs_to_drop.extend(orphans.filter(|group| root.catalogue.is_destroyed(*group)));
     }
 
     fn begin_group(&mut self, group: GroupId, listed: &Listed) {
         let meta = GroupMeta::born(listed, self.config.node);
-        let config = self.config.of_group(group);
-        // There is a log if this member was part of the group before it was last started.
+        let config = self.config.raft_config(group);
+        // A log already exists if this member was in the group before its last restart.
         let found = self.orphans.remove(&group);
         let is_new = found.is_none();
         let log = found.unwrap_or_else(|| {
@@ -76,16 +75,17 @@ impl Core {
         if alone {
             self.host.step(group, Input::Campaign);
         }
-        self.lead_newborn(group);
+        self.hurry_first_election(group);
     }
 
-    /// Somebody waits for a group that was just created: one of its voters campaigns at once, and again
-    /// with each tick, for the others may hear of the group a moment later. They take turns.
-    pub(super) fn lead_newborn(&mut self, group: GroupId) {
+    /// Speeds up the first election of a new group, because a client is waiting for it. One voter
+    /// campaigns immediately, and again on each tick, because the others may learn of the group
+    /// slightly later. The choice of voter rotates across groups.
+    pub(super) fn hurry_first_election(&mut self, group: GroupId) {
         let entry = &self.groups[&group];
-        let is_newborn = entry.soft.term == BOOT_TERM && entry.soft.leader.is_none();
+        let is_new = entry.soft.term == BOOT_TERM && entry.soft.leader.is_none();
         let is_up = |id| id == self.config.node || self.connected_since(id).is_some();
-        if group == GroupId::ROOT || !is_newborn || !quorum::holds(&entry.conf, is_up) {
+        if group == GroupId::ROOT || !is_new || !quorum::holds(&entry.conf, is_up) {
             return;
         }
         let voters = &entry.conf.voters;
@@ -97,7 +97,7 @@ impl Core {
 
     fn end_group(&mut self, group: GroupId) {
         self.host.remove(group);
-        // Only that there is a log counts: no replica begins with it.
+        // This is only a placeholder to record that a log exists. No replica starts from it.
         self.orphans.insert(group, raft::Boot::default());
         self.timed.remove(&group);
         self.untrimmed.remove(&group);
@@ -126,9 +126,9 @@ impl Core {
         });
     }
 
-    /// Ends keyspaces for good that were deleted long enough ago. A leader counts from when it first sees
-    /// them so: a new one gives more time, never less.
-    pub(super) fn end_deleted(&mut self) {
+    /// Permanently destroys the deleted keyspaces whose grace period has passed. The root leader
+    /// counts from when it first sees the deletion, so a leader change can only extend the period.
+    pub(super) fn destroy_deleted(&mut self) {
         if !self.groups[&GroupId::ROOT].leads() || self.is_leaving() {
             return self.deleted.values_mut().for_each(|due| *due = None);
         }
@@ -137,32 +137,34 @@ impl Core {
             let due = self.deleted.entry(group).or_default();
             let due = due.get_or_insert(now + self.config.deleted_grace_ms);
             if now >= *due {
-                // If it gets lost, once more after the time that a request has.
+                // Retry after the request timeout, in case the proposal is lost.
                 *due = now + self.config.request_ms();
                 let destroy = RootCommand::DestroyKeyspace { group, only_in: Some(Phase::Deleted) };
-                self.propose_inside(GroupId::ROOT, destroy, RequestKind::Proposal);
+                self.propose_internal(GroupId::ROOT, destroy, RequestKind::Proposal);
             }
         }
     }
 
-    /// A checkpoint is durable, and it or the older valid one holds the groups of `held`.
+    /// Drops the Raft logs of destroyed or moved groups that no checkpoint needs any more. `held`
+    /// lists the groups in either of the two valid checkpoints.
     pub(super) fn drop_logs(&mut self, held: &[(GroupId, LogIndex)]) {
-        self.forget_left(root_held(held));
+        self.drop_departed_logs(root_held(held));
         let free: Vec<GroupId> = self
-            .doomed
+            .logs_to_drop
             .iter()
             .copied()
             .filter(|group| !held.iter().any(|(there, _)| there == group))
             .collect();
         for group in free {
-            self.doomed.remove(&group);
+            self.logs_to_drop.remove(&group);
             self.orphans.remove(&group);
             self.host.drop_log(group);
         }
     }
 
-    /// A leader's part in changes of the membership: the configurations of the further groups
-    /// follow it, and a member that departs is removed once it has left them all.
+    /// Advances membership changes if this member leads `group`. A non-root group's configuration
+    /// follows the membership, and the root group removes a departing member once it has left all
+    /// other groups.
     pub(super) fn lead_membership(&mut self, group: GroupId) {
         if !self.groups[&group].leads() || self.is_leaving() {
             return;
@@ -174,30 +176,32 @@ impl Core {
             self.lead_move(group, placement);
         } else if let Some(change) = self.conf_change_due(group)
             && self.knows_membership_for(group)
-            && !self.hands_over_to_stay(group)
+            && !self.transfer_before_demotion(group)
         {
-            // Refused while another is under way; the next tick tries again.
+            // Raft refuses this while another change is pending. The next tick retries.
             self.host.step(group, Input::ProposeConfChange(change));
         }
     }
 
-    /// A leader that is to lose its vote lets one who stays and keeps up see to that. Else the group would be left to
-    /// an election timeout, and what is forwarded meanwhile to its clients' deadlines.
-    fn hands_over_to_stay(&mut self, group: GroupId) -> bool {
+    /// If this leader is about to lose its vote, transfers leadership to an up-to-date voter that
+    /// stays. Returns whether a transfer is in progress. Without the transfer, the group would wait
+    /// out an election timeout, and proposals forwarded in the meantime would time out.
+    fn transfer_before_demotion(&mut self, group: GroupId) -> bool {
         let stay = self.wanted_conf().voters;
         let Some(status) = self.status(group).filter(|it| !stay.contains(&it.id)) else {
             return false;
         };
-        let level = status.progress.iter().filter(|peer| peer.matched >= status.commit);
-        let level: Vec<NodeId> =
-            level.map(|peer| peer.id).filter(|id| self.is_present(*id)).collect();
-        self.hand_over_to(group, |id| stay.contains(&id) && level.contains(&id));
+        let caught_up = status.progress.iter().filter(|peer| peer.matched >= status.commit);
+        let caught_up: Vec<NodeId> =
+            caught_up.map(|peer| peer.id).filter(|id| self.is_present(*id)).collect();
+        self.transfer_to_best(group, |id| stay.contains(&id) && caught_up.contains(&id));
         self.host.replica(group).is_some_and(|replica| replica.hands_over())
     }
 
-    /// Whether the membership here is as new as any that the group's former leaders have followed; if not, it is
-    /// read. A member can lead a group while it lags in group 1. It would take back what they have done, and could
-    /// leave the group to voters that are no more.
+    /// Returns whether this member's membership is at least as new as any that the group's previous
+    /// leaders acted on. If that is not known, starts a linearizable read of it. A member can lead
+    /// a group while lagging in the root group. It would then undo its predecessors' changes, and
+    /// could hand the group to voters that no longer exist.
     fn knows_membership_for(&mut self, group: GroupId) -> bool {
         match self.membership_read {
             MembershipRead::AsOf(ms) if ms > self.groups[&group].led_since_ms => return true,
@@ -207,11 +211,11 @@ impl Core {
         let (start_ms, deadline_ms) = (self.now_ms, self.now_ms + self.config.request_ms());
         let waiting = Waiting { reader: Reader::Membership, start_ms, deadline_ms };
         self.group_mut(GroupId::ROOT).reads.push(waiting);
-        self.asking.insert(GroupId::ROOT);
+        self.groups_to_flush.insert(GroupId::ROOT);
         false
     }
 
-    /// Whether a further group's configuration is not yet what it should be.
+    /// Returns whether a non-root group's configuration has yet to reach its target.
     pub(super) fn is_changing(&self, group: GroupId) -> bool {
         match self.root.catalogue.placement(group) {
             Some(placement) => placement.is_moving(),
@@ -219,13 +223,13 @@ impl Core {
         }
     }
 
-    /// The next step of a further group's configuration towards the membership.
+    /// Returns the next change that moves a non-root group's configuration towards the membership.
     fn conf_change_due(&self, group: GroupId) -> Option<ConfChange> {
-        towards(&self.groups[&group].conf, &self.wanted_conf())
+        change_towards(&self.groups[&group].conf, &self.wanted_conf())
     }
 
-    /// What the further groups' configurations should be: the membership, without those that
-    /// depart.
+    /// Returns the target configuration of non-root groups: the membership without the departing
+    /// members.
     fn wanted_conf(&self) -> ConfState {
         let departing = self.root.departing();
         let mut conf = ConfState::default();
@@ -243,32 +247,35 @@ impl Core {
         };
         let leaving = change.removes();
         if leaving.contains(&self.config.node) {
-            // Nobody tells it any more what the groups it has left decide: another leader sees
-            // to the rest.
-            return self.hand_over_to(GroupId::ROOT, |id| !leaving.contains(&id));
+            // A departing member no longer hears from the groups that it has left, so another
+            // leader must finish the removal.
+            return self.transfer_to_best(GroupId::ROOT, |id| !leaving.contains(&id));
         }
         let catalogue = &self.root.catalogue;
         if catalogue.placements().any(|(_, it)| !it.holders.is_disjoint(&leaving)) {
             return;
         }
-        let mut further = self
+        let mut non_root = self
             .group_ids()
             .filter(|group| *group != GroupId::ROOT && catalogue.placement(*group).is_none());
-        // What is in force here has been committed, so the group has let go of them for good.
+        // A configuration in effect here is committed, so a member that it omits has left the group
+        // permanently.
         let held = |conf: &ConfState| conf.members().iter().any(|id| leaving.contains(id));
-        // A configuration this member does not know yet is none that lets go.
+        // If this member does not know a group's configuration yet, assume that it still includes
+        // the departing members.
         let holds = |e: &Group| e.conf.voters.is_empty() || held(&e.conf);
-        if further.any(|group| self.groups.peek(group, holds) == Some(true)) {
+        if non_root.any(|group| self.groups.peek(group, holds) == Some(true)) {
             return;
         }
-        drop(further);
+        drop(non_root);
         let conf = change.conf_change(request, &self.root);
         self.host.step(GroupId::ROOT, Input::ProposeConfChange(conf));
     }
 }
 
-/// The change that leads from one configuration to another, if there is any to make now.
-fn towards(conf: &ConfState, wanted: &ConfState) -> Option<ConfChange> {
+/// Returns the change that turns `conf` into `wanted`, or `None` if no change is needed or possible
+/// now.
+fn change_towards(conf: &ConfState, wanted: &ConfState) -> Option<ConfChange> {
     if conf.is_joint() || wanted.voters.is_empty() {
         return None;
     }
@@ -303,20 +310,20 @@ mod tests {
     #[test]
     fn a_configuration_follows_the_membership_in_one_step() {
         let conf = ConfState::of_voters(n(&[1, 2, 3]));
-        assert_eq!(towards(&conf, &conf), None);
+        assert_eq!(change_towards(&conf, &conf), None);
         let wanted = ConfState { learners: n(&[4]), ..conf.clone() };
-        let one = towards(&conf, &wanted).unwrap();
+        let one = change_towards(&conf, &wanted).unwrap();
         assert_eq!(
             (one.changes, one.joint),
             (vec![(ConfChangeKind::AddLearner, NodeId(4))], false)
         );
         let wanted = ConfState { voters: n(&[1, 5]), learners: n(&[2]), ..ConfState::default() };
-        let many = towards(&conf, &wanted).unwrap();
+        let many = change_towards(&conf, &wanted).unwrap();
         assert!(many.joint && many.auto_leave);
         let next = raft::conf_change::changed(&conf, &many).unwrap();
-        assert_eq!(towards(&next, &wanted), None, "nothing before the joint one is left");
+        assert_eq!(change_towards(&next, &wanted), None, "nothing before the joint one is left");
         let left = raft::conf_change::changed(&next, &ConfChange::default()).unwrap();
         assert_eq!((&left.voters, &left.learners), (&wanted.voters, &wanted.learners));
-        assert_eq!(towards(&left, &wanted), None);
+        assert_eq!(change_towards(&left, &wanted), None);
     }
 }

@@ -1,13 +1,13 @@
-//! The door between the adapters (`api`) and the member, or rather one of its keyspaces.
+//! The interface through which `api` accesses one keyspace of a member.
 //!
-//! A `NodeHandle` is cheap to clone and never blocks the core: proposals, read barriers,
-//! keepalives and transfers are queued and awaited; reads take a pinned view on the caller's own
-//! thread; status is what the member last published.
+//! A `NodeHandle` is cheap to clone and never blocks the core. Proposals, read barriers, keepalives
+//! and leadership transfers are queued and awaited. Reads use an immutable view on the caller's
+//! thread. Status calls return the values that the member last published.
 //!
-//! It knows nothing of gRPC, HTTP or encodings on the client wire.
+//! This module knows nothing about gRPC, HTTP or client encodings.
 
 use super::action::{Action, Answer, Token};
-use super::bell::{self, Bell};
+use super::bell::{self, WakeQueue};
 use super::membership::MembershipChange;
 use super::metrics::{Page, Type};
 use super::share::Share;
@@ -32,72 +32,74 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Looks without a leader after which a stream that requires one ends.
-const LEADERLESS_LOOKS: u32 = 3;
+/// Number of consecutive checks without a leader after which streams that require a leader are
+/// closed.
+const LEADERLESS_CHECKS: u32 = 3;
 
-/// What the operator allows clients to ask.
+/// Configured limits on client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
     pub request_bytes_max: usize,
     pub txn_ops_max: usize,
-    /// How long a remembered token lasts after its last use.
+    /// How long a simple auth token stays valid after its last use.
     pub token_ttl_ms: u64,
 }
 
-/// The outcome of a command that went through the log and was applied here.
+/// The result of a command that was committed and applied on this member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     pub reply: Reply,
-    /// Completes a txn's reply: see `TxnReply::fill`.
+    /// Ranges of a transaction that have yet to be read into `reply`; see `TxnReply::fill`.
     pub late: Vec<LateRange>,
     /// The keyspace's revision after the command (etcd's header revision).
     pub revision: i64,
 }
 
-/// A member as it last saw itself. Indexes are of the asked group's log.
+/// A member's last published status. The Raft fields refer to the handle's group.
 #[derive(Clone, Debug, Default)]
 pub struct MemberStatus {
     pub member_id: NodeId,
-    /// `NodeId::NONE` without a leader.
+    /// `NodeId::NONE` if there is no leader.
     pub leader: NodeId,
     pub raft_term: u64,
     pub commit_index: u64,
     pub applied_index: u64,
     pub is_learner: bool,
-    /// Bytes the store takes, and those of them that hold data.
+    /// Size of the store in bytes, of which `db_bytes_in_use` hold data.
     pub db_bytes: u64,
     pub db_bytes_in_use: u64,
-    /// 0 is "no quota".
+    /// The storage quota; 0 means unlimited.
     pub quota_bytes: u64,
     pub leader_changes: u64,
     pub proposals_pending: u64,
     pub proposals_failed: u64,
 }
 
-/// etcd's LeaseTimeToLive: `ttl` is -1 for an unknown lease.
+/// The result of etcd's LeaseTimeToLive, in seconds. `ttl` is -1 for an unknown lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseTtl {
     pub ttl: i64,
     pub granted: i64,
 }
 
+/// A cloneable handle to one keyspace of a running member.
 #[derive(Clone)]
 pub struct NodeHandle {
     pub(super) shared: Arc<Shared>,
-    /// Of the keyspace that is asked.
+    /// The published state of this handle's keyspace.
     pub(super) slot: Arc<GroupSlot>,
-    /// Of the thread that this one is for.
-    bell: Option<Arc<Bell>>,
+    /// The wake-up queue of the thread that uses this handle, if the thread has one.
+    wake_queue: Option<Arc<WakeQueue>>,
 }
 
-/// Forgets a request whose client has gone before the answer.
-struct Asked<'a> {
+/// A guard that cancels its request if it is dropped before the response arrives.
+struct CancelGuard<'a> {
     shared: &'a Shared,
     token: Token,
     answered: bool,
 }
 
-impl Drop for Asked<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if !self.answered && self.shared.waiters.remove(self.token).is_some() {
             self.shared.core.send(Action::Cancel { token: self.token });
@@ -106,55 +108,64 @@ impl Drop for Asked<'_> {
 }
 
 impl NodeHandle {
-    /// Of the default keyspace.
+    /// Creates a handle to the default keyspace.
     pub(super) fn new(shared: Arc<Shared>) -> NodeHandle {
-        let slot = shared.slot(GroupId::ROOT).expect("every member has group 1");
-        NodeHandle { shared, slot, bell: None }
+        let slot = shared.slot(GroupId::ROOT).expect("every member has the root group");
+        NodeHandle { shared, slot, wake_queue: None }
     }
-    /// One for a thread that runs `attend`: its requests and watch streams are woken together.
+    /// Returns a handle for a thread that runs `attend`, so that the thread's requests and watch
+    /// streams are woken in batches.
     pub fn of_thread(&self) -> NodeHandle {
-        NodeHandle { bell: Some(Arc::default()), ..self.clone() }
+        NodeHandle { wake_queue: Some(Arc::default()), ..self.clone() }
     }
-    /// The same for another keyspace. `None` if this member has not heard of it, or has folded it.
+    /// Returns a handle to another keyspace, or `None` if that keyspace is evicted or has no
+    /// replica on this member.
     pub fn of_group(&self, group: GroupId) -> Option<NodeHandle> {
         Some(NodeHandle { slot: self.shared.slot(group)?, ..self.clone() })
     }
-    /// As `of_group`, and a folded one is waited for. It is not folded again while the handle lives.
+    /// Like `of_group`, but loads an evicted keyspace and waits for it. The keyspace is not evicted
+    /// while the handle exists.
     pub async fn unfold(&self, group: GroupId) -> Option<NodeHandle> {
         Some(NodeHandle { slot: self.shared.unfold(group).await?, ..self.clone() })
     }
-    /// Who keeps handles for later should drop those that were not used for so long.
+    /// Returns the idle time after which a keyspace is evicted. Callers that cache handles should
+    /// drop those unused for this long.
     pub fn fold_time(&self) -> Duration {
         Duration::from_millis(self.shared.fold_ms)
     }
-    /// Of any keyspace that this member has a replica of; a folded one stays so.
+    /// Returns the statistics of any keyspace with a replica on this member, without loading an
+    /// evicted one.
     pub fn figures(&self, group: GroupId) -> Option<Figures> {
         self.shared.figures(group)
     }
-    /// How many keyspaces are not folded, the default one among them, and how often one was.
+    /// Returns the number of loaded keyspaces, including the default one, and the number of
+    /// evictions so far.
     pub fn folding(&self) -> (usize, u64) {
         (self.shared.slots().len(), self.shared.metrics.folds.load(Ordering::Relaxed))
     }
     pub(super) fn share(&self) -> Option<&Share> {
         self.slot.share.as_ref()
     }
-    /// What the store's file has beyond the data of all keyspaces.
+    /// Returns the bytes of the store file that no keyspace uses.
     pub fn spare_bytes(&self) -> u64 {
         let pressure = *lock(&self.shared.pressure);
         pressure.file_bytes.saturating_sub(pressure.in_use_bytes)
     }
+    /// Returns the Raft group of this handle's keyspace.
     pub fn group(&self) -> GroupId {
         self.slot.group
     }
-    /// Whether it is the default keyspace's, in which the cluster itself is looked after.
+    /// Returns whether this handle is for the default keyspace, through which the cluster is
+    /// administered.
     pub fn is_default(&self) -> bool {
         self.slot.group == GroupId::ROOT
     }
-    /// What tells the keyspace from all others there have ever been; `None` for the default one.
+    /// Returns the keyspace's unique ID, which is never reused, or `None` for the default keyspace.
     pub fn keyspace(&self) -> Option<ClusterId> {
         (!self.is_default()).then_some(self.slot.cluster)
     }
-    /// Refuses while the keyspace is suspended, gone, or not loaded to its end on this member.
+    /// Fails if the keyspace is suspended, deleted, not on this member, or still being loaded from
+    /// a backup.
     pub fn check_served(&self) -> Result<(), ApiError> {
         if !self.slot.is_closed() && self.slot.is_whole.load(Ordering::Acquire) {
             return Ok(());
@@ -172,68 +183,76 @@ impl NodeHandle {
         self.slot.is_whole.store(true, Ordering::Release);
         Ok(())
     }
-    /// Whether the keyspace's streams have been ended here.
+    /// Returns whether this member has stopped serving the keyspace and closed its streams.
     pub fn is_closed(&self) -> bool {
         self.slot.is_closed()
     }
-    /// False before the keyspace has come to this member, and after it has left.
+    /// Returns whether this member has the keyspace's data. False before the replica arrives and
+    /// after it moves away.
     pub fn has_state(&self) -> bool {
         self.slot.applied().0 > 0
     }
-    /// Whether a stream to the member stands, or it is this one.
+    /// Returns whether `member` is this member or a connected peer.
     pub fn reaches(&self, member: NodeId) -> bool {
         member == self.shared.node || self.peers().is_some_and(|peers| peers.is_up(member))
     }
-    /// The member that serves a group's clients in this one's place, if any does.
+    /// Returns the member to which this member should forward the group's client requests, if any.
     pub fn home_of(&self, group: GroupId) -> Option<NodeId> {
         self.root().catalogue.home_for(group, self.shared.node, |id| self.reaches(id))
     }
     fn peers(&self) -> Option<&Peers> {
         self.shared.streams.get()?.peers()
     }
-    /// A way for clients' requests to another member.
+    /// Opens a tunnel for forwarding client requests to another member.
     pub fn tunnel_to(&self, member: NodeId) -> Option<Tunnel> {
         self.peers()?.tunnel_to(member)
     }
-    /// The tunnels that other members open. For whoever asks first.
+    /// Takes the receiver of inbound tunnels. Later calls return `None`.
     pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.peers()?.tunnels()
     }
-    /// Wakes the thread's requests and watch streams, for as long as it runs.
+    /// Runs forever, waking the requests and watch streams of this handle's thread. Panics unless
+    /// the handle comes from `of_thread`.
     pub async fn attend(&self) {
-        bell::attend(self.bell.as_ref().expect("a handle of a thread")).await;
+        bell::attend(self.wake_queue.as_ref().expect("the handle comes from `of_thread`")).await;
     }
+    /// Returns the configured limits on client requests.
     pub fn limits(&self) -> RequestLimits {
         self.shared.limits
     }
-    /// For what is told of clients' requests.
+    /// Returns the member's event logger, for logging slow client requests.
     pub fn telling(&self) -> &Teller {
         &self.shared.telling
     }
+    /// Returns the cluster ID that this keyspace's clients see.
     pub fn cluster_id(&self) -> ClusterId {
         self.slot.cluster
     }
+    /// Returns this member's ID.
     pub fn member_id(&self) -> NodeId {
         self.shared.node
     }
-    /// As last published.
+    /// Returns the group's last published Raft term.
     pub fn raft_term(&self) -> u64 {
         self.slot.term().0
     }
-    /// Grows for as long as the core does not hang.
+    /// Returns the number of iterations of the core's loop. It stops growing if the core is stuck.
     pub fn turns(&self) -> u64 {
         self.shared.turns.load(Ordering::Relaxed)
     }
+    /// Returns whether this member knows a leader of the group.
     pub fn has_leader(&self) -> bool {
         !self.slot.leader().is_none()
     }
+    /// Returns whether this member is a learner or is still joining the cluster.
     pub fn is_learner(&self) -> bool {
         let root = lock(&self.shared.root).clone();
-        // Who joins does not know itself before it has applied its own addition: until then it has
-        // as little to answer with as a learner.
+        // A joining member is not in its own membership until it has applied its addition. Until
+        // then, treat it as a learner, because it cannot serve any more than a learner can.
         let known = root.members.get(&self.shared.node);
         known.map_or(!root.removed.contains(&self.shared.node), |member| member.is_learner)
     }
+    /// Returns the member's last published status for this keyspace.
     pub fn status(&self) -> MemberStatus {
         let pressure = *lock(&self.shared.pressure);
         let slot = &self.slot;
@@ -244,7 +263,7 @@ impl NodeHandle {
             commit_index: slot.standing.commit.load(Ordering::Relaxed),
             applied_index: slot.applied().0,
             is_learner: self.is_learner(),
-            // What no checkpoint has written yet will be in the file.
+            // Count the data that is not yet checkpointed, which will end up in the file.
             db_bytes: pressure.file_bytes.max(pressure.in_use_bytes),
             db_bytes_in_use: pressure.in_use_bytes,
             quota_bytes: self.shared.quota_bytes,
@@ -253,7 +272,7 @@ impl NodeHandle {
             proposals_failed: self.shared.metrics.proposals_failed.load(Ordering::Relaxed),
         };
         if let Some(listed) = lock(&self.shared.root).catalogue.groups.get(&slot.group) {
-            // All share the file: what belongs to the others is nothing to this one.
+            // All keyspaces share the store file, so report only this keyspace's own data.
             let bytes = lock(&slot.view).bytes();
             (status.db_bytes, status.db_bytes_in_use) = (bytes, bytes);
             if listed.keyspace.quota_bytes > 0 {
@@ -262,11 +281,11 @@ impl NodeHandle {
         }
         status
     }
-    /// The state of this member's disks.
+    /// Returns the state of this member's disks.
     pub fn disk_report(&self) -> super::full_disk::DiskReport {
         self.shared.metrics.disk_report()
     }
-    /// Adds what the member's loops measure.
+    /// Adds the member's metrics to `page`.
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
         self.shared.metrics.tell(page, self.shared.node, &peers, &self.shared.lanes);
@@ -280,18 +299,19 @@ impl NodeHandle {
         }
     }
 
-    /// Queues `action` and waits for its answer. A full queue refuses at once.
+    /// Queues `action` and waits for the response. Fails immediately if the queue is full.
     async fn ask(&self, action: impl FnOnce(Token) -> Action) -> Result<Answer, ApiError> {
         let shared = &*self.shared;
         let _place = match self.share() {
             Some(share) => Some(
-                share.asking.try_acquire().map_err(|_| share.refuse(ApiError::TooManyRequests))?,
+                share.request_permits.try_acquire().map_err(|_| share.refuse(ApiError::TooManyRequests))?,
             ),
             None => None,
         };
-        let (token, answer) = shared.waiters.register(self.bell.clone());
-        let mut asked = Asked { shared, token, answered: false };
-        // Registered first, so that an end of the member in between is seen by one of the two.
+        let (token, answer) = shared.waiters.register(self.wake_queue.clone());
+        let mut guard = CancelGuard { shared, token, answered: false };
+        // Checked after registering, so that a concurrent stop is either seen here or fails the
+        // waiter.
         if shared.is_stopping() {
             return Err(ApiError::Stopped);
         }
@@ -300,17 +320,17 @@ impl NodeHandle {
             return Err(ApiError::TooManyRequests);
         }
         let answer = answer.await.unwrap_or(Err(ApiError::Stopped));
-        asked.answered = true;
+        guard.answered = true;
         answer
     }
 
-    /// Sends `command` through the log and waits for its outcome here.
+    /// Proposes `command` and waits until this member has applied it.
     pub async fn propose(&self, command: Command) -> Result<Committed, ApiError> {
         self.propose_as(None, command).await
     }
 
-    /// As `propose`, on behalf of whoever asked: permissions are checked where the command is
-    /// applied, against the users and roles of that point of the log.
+    /// Like `propose`, on behalf of `caller`. Permissions are checked at apply time, against the
+    /// users and roles at that log index.
     pub async fn propose_as(
         &self,
         caller: Option<Caller>,
@@ -318,7 +338,7 @@ impl NodeHandle {
     ) -> Result<Committed, ApiError> {
         let _writing = match self.share() {
             Some(share) => {
-                Some(Box::pin(self.take_share(share, caller.is_some(), &command)).await?)
+                Some(Box::pin(self.admit_command(share, caller.is_some(), &command)).await?)
             }
             None => None,
         };
@@ -339,7 +359,7 @@ impl NodeHandle {
         }
     }
 
-    /// Sends a command of the root through its log and waits for its outcome here.
+    /// Proposes a command to the root group and waits until this member has applied it.
     pub async fn propose_root(&self, command: RootCommand) -> Result<RootReply, ApiError> {
         match self.ask(|token| Action::ProposeRoot { token, command }).await? {
             Answer::Root { reply, .. } => Ok(reply),
@@ -347,10 +367,10 @@ impl NodeHandle {
         }
     }
 
-    /// As `propose_as`, and nobody waits for what becomes of it.
+    /// Like `propose_as`, but does not wait for the result.
     pub fn propose_and_forget(&self, caller: Option<Caller>, command: Command) {
         let group = self.slot.group;
-        // The answer finds that nobody listens.
+        // Drop the receiver, so that the response is discarded.
         let (token, _) = self.shared.waiters.register(None);
         let action = match caller {
             Some(caller) => Action::ProposeAs { group, token, caller, command },
@@ -368,36 +388,37 @@ impl NodeHandle {
             return Ok(());
         }
         let clock = &self.shared.io.clock;
-        let asked = clock.now();
+        let began = clock.now();
         let outcome = self.ask(|token| Action::Read { group, token }).await.map(drop);
-        self.shared.metrics.read_index(clock.now() - asked, outcome.is_ok());
+        self.shared.metrics.read_index(clock.now() - began, outcome.is_ok());
         outcome
     }
 
-    /// The same for whoever looks after the keyspace, served or not.
+    /// Like `read_barrier`, but also works while the keyspace is not serving clients. For
+    /// administrative operations.
     pub async fn read_barrier_in_any_phase(&self) -> Result<(), ApiError> {
         let group = self.slot.group;
         self.ask(|token| Action::ReadInAnyPhase { group, token }).await.map(drop)
     }
 
-    /// The newest applied state.
+    /// Returns a view of the newest applied state.
     pub fn view(&self) -> KeyspaceView {
         self.slot.view()
     }
 
-    /// Whether users count. A request that is let through just before they do is still checked
-    /// where it is applied or read.
+    /// Returns whether auth is enabled. A request that is admitted just before auth is enabled is
+    /// still checked when it is applied or read.
     pub fn auth_enabled(&self) -> bool {
         self.slot.auth_enabled.load(Ordering::Acquire)
     }
 
-    /// The users and roles as applied here. They are part of `view`, for reads.
+    /// Returns the applied users and roles. Reads use the copy that is part of their `view`.
     pub fn auth(&self) -> Arc<AuthState> {
         self.view().auth().clone()
     }
 
-    /// The user a remembered token stands for. A token names the entry that made it: one that this
-    /// member has not applied yet is waited for.
+    /// Returns the user that a simple auth token belongs to. The token contains the log index that
+    /// created it; if this member has not applied that index yet, it catches up first.
     pub async fn token_user(&self, token: &str) -> Result<String, ApiError> {
         let mut split = token.split('.');
         let (Some(_), Some(index), None) = (split.next(), split.next(), split.next()) else {
@@ -412,7 +433,7 @@ impl NodeHandle {
         user.ok_or(ApiError::InvalidAuthToken)
     }
 
-    /// Runs something that keeps a processor busy for long, away from the threads that serve.
+    /// Runs CPU-heavy `work` on a dedicated thread, so that it does not block the client threads.
     pub async fn compute<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -422,14 +443,14 @@ impl NodeHandle {
         let _place = self.shared.computing.acquire().await.map_err(|_| ApiError::Stopped)?;
         let (sender, receiver) = oneshot::channel();
         let task = async move {
-            // Whoever asked may have gone.
+            // The caller may have gone away.
             let _ = sender.send(work());
         };
         self.shared.io.tasks.spawn(name, TaskKind::Dedicated, Box::pin(task));
         receiver.await.map_err(|_| ApiError::Stopped)
     }
 
-    /// Random bytes, from the member's own source.
+    /// Returns random bytes from the member's entropy source.
     pub fn random_bytes<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         for chunk in bytes.chunks_mut(8) {
@@ -439,19 +460,22 @@ impl NodeHandle {
         bytes
     }
 
+    /// Returns the current time on the member's monotonic clock.
     pub fn now(&self) -> Mono {
         self.shared.io.clock.now()
     }
+    /// Resolves when the member's monotonic clock reaches `at`.
     pub fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
         self.shared.io.clock.sleep_until(at)
     }
 
-    /// Milliseconds since the Unix epoch, for what others read: never for an order of events.
+    /// Returns milliseconds since the Unix epoch. Use it for timestamps only, never to order
+    /// events.
     pub fn wall_ms(&self) -> u64 {
         self.shared.io.clock.wall_ms()
     }
 
-    /// What a failed read means for the client; a storage fault also ends the member.
+    /// Converts a read error into the error for the client. A storage error also stops the member.
     pub fn read_failed(&self, error: ReadError) -> ApiError {
         match error {
             ReadError::Api(error) => error,
@@ -463,7 +487,8 @@ impl NodeHandle {
         }
     }
 
-    /// Renews a lease at the leader; 0 for an unknown or expired one, else its TTL in seconds.
+    /// Renews a lease at the leader. Returns its TTL in seconds, or 0 if the lease is unknown or
+    /// expired.
     pub async fn keep_alive(&self, lease: LeaseId) -> Result<i64, ApiError> {
         let group = self.slot.group;
         match self.ask(|token| Action::KeepAlive { group, token, lease }).await? {
@@ -477,7 +502,7 @@ impl NodeHandle {
         }
     }
 
-    /// Remaining seconds as the leader counts them.
+    /// Returns the lease's granted and remaining TTL according to the leader.
     pub async fn lease_time_to_live(&self, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
         let group = self.slot.group;
         match self.ask(|token| Action::LeaseTtl { group, token, lease }).await? {
@@ -488,24 +513,24 @@ impl NodeHandle {
         }
     }
 
-    /// The membership as applied here.
+    /// Returns the applied root state: the membership and the catalogue.
     pub fn root(&self) -> Arc<RootState> {
         lock(&self.shared.root).clone()
     }
 
-    /// The membership as applied here, ordered by id.
+    /// Returns the applied membership, ordered by ID.
     pub fn members(&self) -> Vec<Member> {
         lock(&self.shared.root).members.values().cloned().collect()
     }
 
-    /// The version that the cluster was told to go down to, as applied here.
+    /// Returns the version that etcd's Downgrade RPC has recorded as its target, if any.
     pub fn downgrade_target(&self) -> Option<String> {
         let root = lock(&self.shared.root);
         (!root.downgrade.is_empty()).then(|| root.downgrade.clone())
     }
 
-    /// Changes who is in the cluster, through the leader and its checks. Gives the member that was
-    /// added, and the membership after the change.
+    /// Changes the membership through the leader, which validates the change. Returns the added
+    /// member, if any, and the new membership.
     pub async fn change_membership(
         &self,
         change: MembershipChange,
@@ -516,7 +541,8 @@ impl NodeHandle {
         }
     }
 
-    /// The release that a member runs. `None` if it has not answered since this member started.
+    /// Returns the release that `member` runs, or `None` if it has not connected since this member
+    /// started.
     pub fn release_of(&self, member: NodeId) -> Option<Release> {
         if member == self.shared.node {
             return Some(Release::own());
@@ -524,29 +550,32 @@ impl NodeHandle {
         self.shared.streams.get()?.release(member)
     }
 
+    /// Returns the cluster version and each member's upgrade state.
     pub async fn upgrade_status(&self) -> Result<UpgradeStatus, ApiError> {
-        self.ask_upgrade(|token| Action::UpgradeStatus { token }).await
+        self.request_upgrade(|token| Action::UpgradeStatus { token }).await
     }
 
-    /// Raises the cluster version to the newest that this member supports. No member can be rolled back afterwards.
+    /// Raises the cluster version to the newest that this member supports. No member can be rolled
+    /// back afterwards.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus, ApiError> {
-        self.ask_upgrade(|token| Action::FinalizeUpgrade { token }).await
+        self.request_upgrade(|token| Action::FinalizeUpgrade { token }).await
     }
 
-    async fn ask_upgrade(&self, action: fn(Token) -> Action) -> Result<UpgradeStatus, ApiError> {
+    async fn request_upgrade(&self, action: fn(Token) -> Action) -> Result<UpgradeStatus, ApiError> {
         match self.ask(action).await? {
             Answer::Upgrade(status) => Ok(*status),
             other => unreachable!("a question about the upgrade was answered with {other:?}"),
         }
     }
 
+    /// Transfers the group's leadership to `target`. This member must be the leader.
     pub async fn move_leader(&self, target: NodeId) -> Result<(), ApiError> {
         let group = self.slot.group;
         self.ask(|token| Action::Transfer { group, token, to: target }).await.map(drop)
     }
 
-    /// Gives the store file's free space back to the disk and returns when that is done. `false`
-    /// when one runs already: nothing was begun.
+    /// Returns the store file's free pages to the file system, and waits until that is done.
+    /// Returns `false` without doing anything if a defragmentation is already running.
     pub async fn defragment(&self) -> Result<bool, ApiError> {
         match self.ask(|token| Action::Defragment { token }).await? {
             Answer::Defragmented { began } => Ok(began),
@@ -554,32 +583,32 @@ impl NodeHandle {
         }
     }
 
-    /// One client's stream of watches over one keyspace.
+    /// Opens a watch stream on this keyspace.
     pub fn open_watch(&self) -> Result<WatchStream, ApiError> {
         if self.shared.is_stopping() {
             return Err(ApiError::Stopped);
         }
-        Ok(WatchStream::open(self.shared.clone(), self.slot.clone(), self.bell.clone()))
+        Ok(WatchStream::open(self.shared.clone(), self.slot.clone(), self.wake_queue.clone()))
     }
 
-    /// Resolves once the group has been without a leader here at three looks in a row, one
-    /// election timeout apart: when etcd ends the streams of clients that require a leader.
+    /// Resolves once three consecutive checks, one election timeout apart, find the group without a
+    /// leader. etcd closes the streams of clients that require a leader at that point.
     pub async fn leader_lost(&self) {
         let clock = &self.shared.io.clock;
         let pause = Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed));
         let mut leaderless = 0;
-        while leaderless < LEADERLESS_LOOKS {
+        while leaderless < LEADERLESS_CHECKS {
             clock.sleep_until(clock.now() + pause).await;
             leaderless = if self.has_leader() { 0 } else { leaderless + 1 };
         }
     }
 
-    /// How many watch the keyspace here.
+    /// Returns the watch statistics of this keyspace on this member.
     pub fn watch_counts(&self) -> HubCounts {
         lock(&self.slot.watches).counts()
     }
 
-    /// A positive random number, for ids that the member assigns.
+    /// Returns a positive random number, for IDs that the member assigns.
     pub fn random_id(&self) -> i64 {
         loop {
             let id = (self.shared.io.entropy.u64() >> 1) as i64;

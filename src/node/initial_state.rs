@@ -5,10 +5,10 @@
 //! the same entries to different data. So each member computes a fingerprint at its first start and
 //! presents it in the peer handshake, which refuses a peer with another one.
 //!
-//! The fingerprint covers logical content only, not the member, the machine or the file's layout. It
-//! is kept in `member/initial-state` together with the mark of the incarnation, so that a file left
-//! by an earlier member in the same directory is ignored. A member that joins inherits it. A member
-//! that has run without computing one has none, and is accepted by all.
+//! The fingerprint covers logical content only, not the member, the machine or the file's layout.
+//! It is kept in `member/initial-state` together with the mark of the incarnation, so that a file
+//! left by an earlier member in the same directory is ignored. A member that joins inherits it. A
+//! member that has run without computing one has none, and is accepted by all.
 
 use super::side_file;
 use crate::io::Disk;
@@ -23,8 +23,8 @@ use std::path::Path;
 
 const FILE: &str = "member/initial-state";
 
-/// The member's recorded fingerprint. If there is none and the store still holds its initial state,
-/// it is computed and recorded now, which reads all of the store once.
+/// Returns the member's recorded fingerprint. If there is none and the store still holds its
+/// initial state, computes and records one, which reads the whole store.
 pub(super) fn load_or_compute(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -60,7 +60,7 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
     let root = applier.root();
     let groups = || [GroupId::ROOT].into_iter().chain(root.catalogue.groups.keys().copied());
     let is_initial = |group| applier.meta(group).is_some_and(|meta| meta.applied == BOOT_INDEX);
-    // The only initial member of a cluster has nobody to differ from.
+    // A cluster with a single initial member needs no comparison.
     if root.members.len() < 2 || !groups().all(is_initial) {
         return Ok(None);
     }
@@ -71,7 +71,7 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
             hash.bytes(listed.keyspace.name.as_bytes());
             hash.number(listed.keyspace.quota_bytes);
         }
-        // A copied store brings its running hash along and a snapshot does not. Members whose
+        // A copied store file keeps its running hash, but a snapshot does not. Members whose
         // running hashes differ raise a CORRUPT alarm, even if their keys are equal.
         hash.number(applier.state_hash(group).map_or(0, |(_, running)| running));
         hash.keyspace(&applier.view(group).expect("the group has a meta"))?;

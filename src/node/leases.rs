@@ -1,6 +1,6 @@
-//! Keepalives and TTL questions: answered by the leader only, and only once its leadership is
-//! confirmed after the question came in. A follower asks the leader, and asks again: a keepalive
-//! that is done twice does no harm.
+//! Keepalives and TTL queries. Only the leader answers them, and only after confirming its
+//! leadership since the request arrived. A follower forwards them to the leader and retries, which
+//! is safe because they are idempotent.
 
 use super::action::{Answer, Token};
 use super::core::Core;
@@ -21,7 +21,8 @@ impl Core {
         self.dispatch(seq);
     }
 
-    /// Brings a lease question to whom can answer it, unless it was asked a moment ago.
+    /// Queues a lease request on the leader or forwards it there, unless it was sent less than
+    /// `ROUND_RETRY_MS` ago.
     pub(super) fn dispatch_lease(&mut self, seq: u64, now: u64) {
         let origin = self.config.origin;
         let Some(request) = self.requests.get_mut(&seq) else { return };
@@ -33,11 +34,12 @@ impl Core {
             return;
         }
         self.host.wake(group);
-        let entry = self.groups.get_mut(&group).expect("requests name groups of this core");
+        let entry = self.groups.get_mut(&group).expect("a request's group is known to the core");
         if entry.leads() {
-            // A read waits by itself from here; it comes back if leadership is not confirmed.
+            // Disable the retry timer while the request waits for a read index. `lease_unconfirmed`
+            // restarts it if leadership is not confirmed.
             *asked_ms = Some(u64::MAX - ROUND_RETRY_MS);
-            self.asking.insert(group);
+            self.groups_to_flush.insert(group);
             let asker = LeaseAsker::Here(seq);
             let reader = Reader::Lease { asker, lease, renew, term: entry.soft.term };
             let deadline_ms = start_ms + self.config.request_ms();
@@ -68,8 +70,8 @@ impl Core {
         }
     }
 
-    /// Another member passes a question on.
-    pub(super) fn lease_asked(
+    /// Handles a lease request that a peer has forwarded.
+    pub(super) fn lease_request_received(
         &mut self,
         from: NodeId,
         group: GroupId,
@@ -84,7 +86,7 @@ impl Core {
                 let asker = LeaseAsker::There(from, id);
                 let reader = Reader::Lease { asker, lease, renew, term: entry.soft.term };
                 entry.reads.push(Waiting { reader, start_ms, deadline_ms });
-                self.asking.insert(group);
+                self.groups_to_flush.insert(group);
             }
             _ => {
                 let outcome = LeaseOutcome::NotLeader;
@@ -93,8 +95,9 @@ impl Core {
         }
     }
 
-    /// The round that a question joined has its index applied: leadership in `term` was confirmed
-    /// after it came in, and everything that was decided about the lease until then is known.
+    /// Answers a lease request whose read index has been applied. At this point, leadership in
+    /// `term` was confirmed after the request arrived, and all earlier changes to the lease are
+    /// applied.
     pub(super) fn lease_confirmed(
         &mut self,
         group: GroupId,
@@ -129,10 +132,11 @@ impl Core {
                 Renewal::Gone => {}
             }
         }
-        self.tell_lease(group, asker, LeaseOutcome::Known { granted_seconds, remaining_seconds });
+        self.reply_lease(group, asker, LeaseOutcome::Known { granted_seconds, remaining_seconds });
     }
 
-    /// The keepalive may be told only once a later leader cannot go back to the remainder.
+    /// Proposes clearing the lease's checkpointed TTL. The keepalive is acknowledged only
+    /// afterwards, because a later leader would otherwise fall back to the shorter TTL.
     fn clear_checkpoint(
         &mut self,
         group: GroupId,
@@ -141,23 +145,23 @@ impl Core {
         ttl_seconds: i64,
     ) {
         let command = Command::LeaseCheckpoint { remaining: vec![(lease, 0)], leader: None };
-        let seq = self.propose_inside(group, command, RequestKind::Renewed { ttl_seconds });
+        let seq = self.propose_internal(group, command, RequestKind::Renewed { ttl_seconds });
         match asker {
-            LeaseAsker::Here(asking) => {
-                // The proposal takes the request's place.
-                if let Some(request) = self.remove(asking)
+            LeaseAsker::Here(request_seq) => {
+                // Move the client's token to the proposal, which replaces the original request.
+                if let Some(request) = self.remove(request_seq)
                     && let Some(token) = request.token
                 {
                     self.tokens.insert(token, seq);
                     self.requests.get_mut(&seq).expect("it was just begun").token = Some(token);
                 }
             }
-            // The asker asks again; by then the remainder is cleared.
+            // The peer will retry, and by then the checkpointed TTL is cleared.
             LeaseAsker::There(..) => self.lease_unconfirmed(group, asker),
         }
     }
 
-    fn tell_lease(&mut self, group: GroupId, asker: LeaseAsker, outcome: LeaseOutcome) {
+    fn reply_lease(&mut self, group: GroupId, asker: LeaseAsker, outcome: LeaseOutcome) {
         match asker {
             LeaseAsker::Here(seq) => self.lease_answered(seq, outcome),
             LeaseAsker::There(from, id) => {
@@ -166,7 +170,8 @@ impl Core {
         }
     }
 
-    /// Leadership was lost or could not be confirmed: the question is asked anew.
+    /// Arranges for a lease request to be retried, because this member could not answer it as the
+    /// leader.
     pub(super) fn lease_unconfirmed(&mut self, group: GroupId, asker: LeaseAsker) {
         match asker {
             LeaseAsker::Here(seq) => {
@@ -183,8 +188,8 @@ impl Core {
         }
     }
 
-    /// The leader's answer to a question this member passed on.
-    pub(super) fn lease_told(&mut self, id: RequestId, outcome: LeaseOutcome) {
+    /// Handles the leader's response to a lease request that this member forwarded.
+    pub(super) fn lease_reply_received(&mut self, id: RequestId, outcome: LeaseOutcome) {
         if id.origin == self.config.origin {
             self.lease_answered(id.seq, outcome);
         }
@@ -200,14 +205,14 @@ impl Core {
             LeaseOutcome::Known { granted_seconds, remaining_seconds } => {
                 self.finish(seq, Ok(Answer::LeaseTtl { granted_seconds, remaining_seconds }));
             }
-            // Asked again when its time comes.
+            // `retry_lease_asks` will resend the request.
             LeaseOutcome::NotLeader | LeaseOutcome::Unconfirmed => {}
         }
     }
 
-    /// A leader begins to count once it has applied all that its predecessors have decided. Before,
-    /// it may not know of a keepalive that has cleared a remainder, or of the lease at all.
-    pub(super) fn count_leases(&mut self, group: GroupId) {
+    /// Starts the lease timers on a new leader once it has applied all entries of previous terms.
+    /// Before that, it may not know of a lease, or of a keepalive that cleared a checkpointed TTL.
+    pub(super) fn start_lease_timers(&mut self, group: GroupId) {
         let (now, grace) = (self.now_ms, self.config.election_ms());
         let Some(entry) = self.groups.get_mut(&group) else { return };
         if entry.counts_from.is_some_and(|first| first <= entry.applied)
@@ -218,8 +223,8 @@ impl Core {
         }
     }
 
-    /// Proposes the end of leases whose time is over, as the leader of now: a later one has given
-    /// them more time and refuses this.
+    /// Proposes revoking the expired leases. The proposal carries this leader's term, and has no
+    /// effect under a later leader, which has extended the leases.
     pub(super) fn expire_leases(&mut self, group: GroupId) {
         let now = self.now_ms;
         if !self.groups[&group].leads() {
@@ -227,8 +232,8 @@ impl Core {
         }
         let last = self.host.replica(group).expect("every group has a replica").last();
         if self.root.catalogue.phase(group) != Phase::Serving {
-            // Nobody can renew them: their time begins anew when clients are served again, and when what the
-            // log has of ends that were proposed before has been applied.
+            // Clients cannot renew leases now, so stop the timers. They restart once the keyspace
+            // serves clients again and any revocations already in the log are applied.
             let entry = self.group_mut(group);
             entry.lessor.demote();
             entry.counts_from = Some(last);
@@ -247,12 +252,12 @@ impl Core {
         }
         let leader = Some(LeaseLeader { term: entry.soft.term, applied });
         let command = Command::LeaseRevoke { ids: ids.clone(), leader };
-        let seq = self.propose_inside(group, command, RequestKind::Proposal);
+        let seq = self.propose_internal(group, command, RequestKind::Proposal);
         self.group_mut(group).lessor.revoking(ids, seq);
     }
 
-    /// Proposes how much is left of long leases, so that a leader to come need not begin them
-    /// anew. Only where the operator asked for it.
+    /// Proposes a checkpoint of the remaining TTLs of long leases, so that a future leader need not
+    /// restart them in full. Does nothing unless lease checkpoints are enabled.
     pub(super) fn checkpoint_leases(&mut self, group: GroupId) {
         let Some(interval_ms) = self.config.lease_checkpoint_ms else { return };
         let now = self.now_ms;
@@ -266,10 +271,10 @@ impl Core {
         }
         let leader = Some(LeaseLeader { term: entry.soft.term, applied: entry.applied });
         let command = Command::LeaseCheckpoint { remaining, leader };
-        self.propose_inside(group, command, RequestKind::Proposal);
+        self.propose_internal(group, command, RequestKind::Proposal);
     }
 
-    /// Ends every request that waits.
+    /// Fails every pending request with `error`.
     pub(super) fn fail_requests(&mut self, error: &ApiError) {
         let all: Vec<u64> = self.requests.keys().copied().collect();
         for seq in all {

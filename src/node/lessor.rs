@@ -1,49 +1,50 @@
-//! When leases end. Every member knows every lease (from apply); only the group's leader counts
-//! time, on its own monotonic clock.
+//! Lease expiry. Every member learns of leases by applying entries, but only the group's leader
+//! runs their timers, on its own monotonic clock.
 //!
-//! Never early: a deadline is a promise of at least the granted time since the last acknowledged
-//! keepalive. A new leader cannot know when that was, so it starts every lease with its full TTL
-//! (or the remainder that was checkpointed), plus an election timeout in which the old leader may
-//! still have acknowledged; and not before it has applied all that its predecessors have decided. A keepalive is acknowledged only by a leader whose leadership was
-//! confirmed after the keepalive came in, so a deposed one promises nothing.
+//! A lease never expires early: it lasts at least its TTL after the last acknowledged keepalive. A
+//! new leader cannot know when that was. So once it has applied all entries of previous terms, it
+//! restarts every lease with the full or checkpointed TTL, plus one election timeout, during which
+//! the old leader may still have acknowledged keepalives. A leader acknowledges a keepalive only
+//! after confirming its leadership since the keepalive arrived, so a deposed leader cannot extend a
+//! lease.
 //!
-//! Not for ever: expired leases are revoked through the log, some at a time, and again if a
-//! revoke got lost. A lease whose revoke is under way cannot be renewed any more.
+//! A lease always expires eventually: expired leases are revoked through the Raft log in batches,
+//! and lost revocations are retried. A lease cannot be renewed while its revocation is pending.
 //!
-//! A revoke names a lease by its id, and after its end the id may be granted anew, in entries that
-//! the leader has not applied yet. So a revoke says what its leader had applied, and passes over what
-//! was granted after that (`LeaseLeader`). A second one follows only when the first is neither on
-//! its way to the log nor in it, all of which has been applied by then.
+//! A revocation names a lease by its ID, which may be granted again in entries that the leader has
+//! not applied yet. So a revocation carries the leader's applied index, and skips leases granted
+//! after that index (`LeaseLeader`). It is retried only when the first attempt can no longer reach
+//! the log, and all entries that could contain it have been applied.
 
 use crate::mvcc::LeaseChange;
 use crate::types::{LeaseId, LogIndex};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Leases in one revoke (etcd: 500 per scan).
+/// Maximum number of leases per revocation (etcd: 500 per scan).
 pub const REVOKES_MAX: usize = 500;
-/// Leases in one checkpoint (etcd: 1000 per batch).
+/// Maximum number of leases per lease checkpoint (etcd: 1000 per batch).
 pub const CHECKPOINTS_MAX: usize = 1_000;
-/// How often expiry is looked at.
+/// Interval between scans for expired leases.
 pub const SCAN_MS: u64 = 500;
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     ttl_seconds: i64,
-    /// Checkpointed remainder, 0 for none.
+    /// The checkpointed remaining TTL, or 0 if there is none.
     remaining_seconds: i64,
-    /// Meaningful while this member leads.
+    /// The expiry time. Valid only while this member leads.
     deadline_ms: u64,
-    /// Its revoke is under way, under this request.
+    /// Sequence number of the pending revocation of this lease, if any.
     revoking: Option<u64>,
-    /// A remainder was proposed that may not be applied yet.
+    /// Whether a TTL checkpoint was proposed and may not be applied yet.
     checkpointing: bool,
-    /// When its remainder was last proposed, or its time last began anew.
+    /// When the lease was last checkpointed, granted, renewed or restarted.
     counted_ms: u64,
 }
 
 impl Lease {
-    /// What it is given when counting begins.
-    fn seconds_anew(&self) -> i64 {
+    /// Returns the TTL with which a new leader restarts the lease.
+    fn restart_ttl_seconds(&self) -> i64 {
         if self.remaining_seconds > 0 {
             self.remaining_seconds.min(self.ttl_seconds)
         } else {
@@ -56,52 +57,57 @@ impl Lease {
 #[derive(Debug, Default)]
 pub struct Lessor {
     leases: BTreeMap<LeaseId, Lease>,
-    /// (deadline, lease) of every lease, while this member leads.
+    /// All leases ordered by deadline. Empty unless this member leads.
     deadlines: BTreeSet<(u64, LeaseId)>,
     leading: bool,
     revokes: Vec<Revoke>,
 }
 
-/// A revoke that this member has proposed as the leader.
+/// A revocation that this member has proposed as the leader.
 #[derive(Debug)]
 struct Revoke {
-    /// The request that carries it.
+    /// Sequence number of the proposal.
     seq: u64,
     ids: Vec<LeaseId>,
-    /// The request is no more: if the log has the revoke, then not after this.
+    /// Set once the request has ended: if the revocation is in the log at all, it is at or before
+    /// this index.
     not_after: Option<LogIndex>,
 }
 
-/// What a keepalive came to.
+/// The result of a keepalive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// `checkpointed` says that a remainder must be cleared through the log before this is told.
+    /// The lease was renewed. If `checkpointed` is set, its checkpointed TTL must be cleared
+    /// through the Raft log before the client is answered.
     Renewed { ttl_seconds: i64, checkpointed: bool },
     /// No such lease.
     Gone,
-    /// Its time is over here, and whether that counts is for the log to say: a leader that has slept
-    /// may have been replaced by one that has renewed the lease since.
+    /// The lease is being revoked or its timer is stopped, so the Raft log must decide. This leader
+    /// may have been paused and replaced by one that has since renewed the lease.
     Ending,
 }
 
-/// A TTL in milliseconds, and one more: "now" is rounded down, and a lease never ends early.
+/// Converts a TTL to milliseconds. Adds 1 ms, because the current time is rounded down and a lease
+/// must never expire early.
 fn seconds_to_ms(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1000).saturating_add(1)
 }
 
 impl Lessor {
+    /// Returns whether the group has no leases.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 
-    /// This member leads now: every lease starts anew.
+    /// Starts the timers when this member becomes leader. Every lease restarts with `grace_ms` of
+    /// extra time.
     pub fn promote(&mut self, now_ms: u64, grace_ms: u64) {
         self.leading = true;
         self.deadlines.clear();
-        // What is left of those from before this term is refused when it is applied.
+        // Revocations from earlier terms are rejected when they are applied.
         self.revokes.clear();
         for (&id, lease) in &mut self.leases {
-            let time_ms = seconds_to_ms(lease.seconds_anew());
+            let time_ms = seconds_to_ms(lease.restart_ttl_seconds());
             lease.deadline_ms = now_ms.saturating_add(grace_ms).saturating_add(time_ms);
             lease.revoking = None;
             lease.checkpointing = false;
@@ -110,18 +116,20 @@ impl Lessor {
         }
     }
 
+    /// Stops the timers, for example when this member loses leadership.
     pub fn demote(&mut self) {
         self.leading = false;
         self.deadlines.clear();
     }
 
+    /// Removes all leases, before those of an installed snapshot are added.
     pub fn clear(&mut self) {
         self.leases.clear();
         self.deadlines.clear();
         self.revokes.clear();
     }
 
-    /// What apply did to a lease.
+    /// Records an applied grant, revocation or TTL checkpoint.
     pub fn changed(&mut self, change: LeaseChange, now_ms: u64) {
         match change {
             LeaseChange::Granted { id, ttl_seconds } => {
@@ -165,7 +173,7 @@ impl Lessor {
         }
     }
 
-    /// A keepalive under leadership that was confirmed after it came in.
+    /// Renews a lease. The caller must have confirmed its leadership after the keepalive arrived.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
         let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Gone };
         if !self.leading || lease.revoking.is_some() {
@@ -174,34 +182,35 @@ impl Lessor {
         let before = lease.deadline_ms;
         lease.deadline_ms = before.max(now_ms.saturating_add(seconds_to_ms(lease.ttl_seconds)));
         let (ttl_seconds, after) = (lease.ttl_seconds, lease.deadline_ms);
-        // One that is on its way would be applied after this, and count.
+        // A pending TTL checkpoint would be applied after this renewal, so it must be cleared too.
         let checkpointed = lease.remaining_seconds > 0 || lease.checkpointing;
         lease.counted_ms = now_ms;
         self.deadline_moved(id, Some(before), after);
         Renewal::Renewed { ttl_seconds, checkpointed }
     }
 
-    /// Whether its revoke is under way.
+    /// Returns whether a revocation of the lease is pending.
     pub fn is_ending(&self, id: LeaseId) -> bool {
         self.leases.get(&id).is_some_and(|lease| lease.revoking.is_some())
     }
 
-    /// (granted, remaining) in whole seconds. While time is not counted (in a suspended keyspace),
-    /// what remains is what the lease will start with.
+    /// Returns the granted and the remaining TTL in whole seconds. While the timers are stopped, as
+    /// in a suspended keyspace, the remaining TTL is the one that the lease will restart with.
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
         let lease = self.leases.get(&id)?;
         if !self.leading {
-            return Some((lease.ttl_seconds, lease.seconds_anew()));
+            return Some((lease.ttl_seconds, lease.restart_ttl_seconds()));
         }
         let left = lease.deadline_ms.saturating_sub(now_ms) / 1000;
         Some((lease.ttl_seconds, i64::try_from(left).unwrap_or(i64::MAX)))
     }
 
-    /// What is left, in whole seconds rounded up, of leases that have more than `interval_ms` to
-    /// live and were not counted for as long; they count as proposed.
+    /// Returns the remaining TTLs to checkpoint, in seconds rounded up, and marks them as proposed.
+    /// Selects leases that have more than `interval_ms` left and were not checkpointed or renewed
+    /// for that long.
     pub fn checkpoints(&mut self, now_ms: u64, interval_ms: u64) -> Vec<(LeaseId, i64)> {
         let mut remaining = Vec::new();
-        // Those that end soon are not worth it.
+        // Skip leases that expire within the interval.
         let later = (now_ms.saturating_add(interval_ms).saturating_add(1), LeaseId(i64::MIN));
         for &(deadline_ms, id) in self.deadlines.range(later..) {
             let lease = self.leases.get_mut(&id).expect("a deadline belongs to a lease");
@@ -220,13 +229,14 @@ impl Lessor {
         remaining
     }
 
-    /// Leases to revoke now. What is proposed of them is told to `revoking`.
+    /// Returns up to `REVOKES_MAX` expired leases that are not being revoked yet. After proposing
+    /// their revocation, call `revoking`.
     pub fn expired(&self, now_ms: u64) -> Vec<LeaseId> {
         let due = self.deadlines.range(..=(now_ms, LeaseId(i64::MAX))).map(|&(_, id)| id);
         due.filter(|id| self.leases[id].revoking.is_none()).take(REVOKES_MAX).collect()
     }
 
-    /// The end of these leases is proposed, under that request.
+    /// Records that request `seq` proposes revoking these leases.
     pub fn revoking(&mut self, ids: Vec<LeaseId>, seq: u64) {
         for id in &ids {
             self.leases.get_mut(id).expect("a lease that has just expired").revoking = Some(seq);
@@ -234,8 +244,9 @@ impl Lessor {
         self.revokes.push(Revoke { seq, ids, not_after: None });
     }
 
-    /// Looks for revokes that got lost. `is_open` says whether a request may still come to the
-    /// log, `last` is the log's end, and up to `applied` this lessor knows what came of it.
+    /// Detects lost revocations, so that their leases can expire again. `is_open` returns whether a
+    /// request may still reach the log, `last` is the last log index, and `applied` is the index up
+    /// to which this lessor has seen the results.
     pub fn settle(&mut self, applied: LogIndex, last: LogIndex, is_open: impl Fn(u64) -> bool) {
         let leases = &mut self.leases;
         self.revokes.retain_mut(|revoke| {
@@ -283,7 +294,7 @@ mod tests {
         lessor.revoking(vec![ID], 1);
         assert_eq!(lessor.renew(ID, 15_002), Renewal::Ending);
         assert!(lessor.expired(15_500).is_empty());
-        // Its request is no more, and nothing came of it.
+        // The request has ended without revoking the lease.
         lessor.settle(LogIndex(4), LogIndex(4), |_| false);
         assert_eq!(lessor.expired(18_001), [ID]);
         lessor.revoking(vec![ID], 2);
@@ -298,7 +309,8 @@ mod tests {
         granted(&mut lessor, 0);
         assert_eq!(lessor.expired(10_001), [ID]);
         lessor.revoking(vec![ID], 1);
-        // The log takes long to be applied: the revoke, at 7, and after it a grant, at 8.
+        // Apply lags behind the log, which has the revocation at index 7 and a new grant at index
+        // 8.
         lessor.settle(LogIndex(3), LogIndex(7), |seq| seq == 1);
         lessor.settle(LogIndex(3), LogIndex(9), |_| false);
         assert!(lessor.expired(60_000).is_empty(), "the request is given up, the log has it");
@@ -327,14 +339,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_told_now_and_then_and_a_keepalive_overrides_it() {
+    fn ttls_are_checkpointed_periodically_and_a_keepalive_overrides_them() {
         let mut lessor = Lessor::default();
         lessor.promote(0, 0);
         granted(&mut lessor, 0);
         assert!(lessor.checkpoints(2_999, 3_000).is_empty(), "too early");
         assert_eq!(lessor.checkpoints(3_500, 3_000), [(ID, 7)], "6.5 s, rounded up");
-        assert!(lessor.checkpoints(4_000, 3_000).is_empty(), "told already");
-        // It is on its way: a keepalive now must be followed by a clearing one.
+        assert!(lessor.checkpoints(4_000, 3_000).is_empty(), "already checkpointed");
+        // The TTL checkpoint is still pending, so a keepalive must be followed by a checkpoint that
+        // clears it.
         assert_eq!(lessor.renew(ID, 4_000), renewed(true));
         lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 7 }, 4_100);
         lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 0 }, 4_200);

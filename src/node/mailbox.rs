@@ -1,16 +1,17 @@
-//! A queue that many threads fill and one loop drains whole.
+//! A multi-producer queue that a single consumer drains in batches.
 //!
-//! Senders take a short lock and wake the loop only when the queue was empty: a batch of a
-//! hundred proposals costs one wake-up. The loop swaps the whole queue out, so what arrives while
-//! it works forms its next batch.
+//! Senders take a short lock and wake the consumer only if the queue was empty, so a batch of a
+//! hundred proposals costs one wake-up. The consumer swaps out the whole queue, and items that
+//! arrive while it works form the next batch.
 //!
-//! It knows nothing of what it carries; bounds are the sender's to keep (`try_send` refuses
-//! beyond a limit, `send` is for what is bounded elsewhere).
+//! Senders are responsible for limiting the queue: `try_send` enforces a limit, and `send` is for
+//! items that are limited elsewhere.
 
 use crate::types::limits::QUEUE_ROOM_KEPT;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
+/// A multi-producer queue that a single consumer drains in batches.
 pub struct Mailbox<T> {
     queue: Mutex<Vec<T>>,
     filled: Notify,
@@ -28,10 +29,12 @@ impl<T> Mailbox<T> {
         self.queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
+    /// Queues `item`, regardless of the queue's length.
     pub fn send(&self, item: T) {
         let _ = self.try_send(item, usize::MAX);
     }
 
+    /// Queues all `items` with at most one wake-up.
     pub fn send_all(&self, items: Vec<T>) {
         let was_empty = {
             let mut queue = self.lock();
@@ -44,7 +47,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Refuses when `limit` items wait already, and gives the item back.
+    /// Queues `item`, or returns it if `limit` items are already queued.
     pub fn try_send(&self, item: T, limit: usize) -> Result<(), T> {
         let was_empty = {
             let mut queue = self.lock();
@@ -60,7 +63,7 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
-    /// Takes everything that waits, without waiting. `into` must be empty; its storage is
+    /// Moves all queued items into `into` without waiting. `into` must be empty; its allocation is
     /// reused for the queue.
     pub fn take(&self, into: &mut Vec<T>) {
         debug_assert!(into.is_empty(), "a batch was not finished");
@@ -68,11 +71,12 @@ impl<T> Mailbox<T> {
         std::mem::swap(&mut *self.lock(), into);
     }
 
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.lock().is_empty()
     }
 
-    /// Resolves once something waits. One loop only may wait.
+    /// Resolves once the queue is not empty. Only one task may wait at a time.
     pub async fn filled(&self) {
         loop {
             if !self.is_empty() {

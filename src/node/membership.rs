@@ -1,5 +1,5 @@
-//! Who is in the cluster: etcd's member and cluster ids, and the checks a leader makes before it
-//! proposes a change. What belongs at apply is `multiraft::root`'s.
+//! Member and cluster IDs as etcd computes them, and the checks that a leader runs before proposing
+//! a membership change. The checks at apply time are in `multiraft::root`.
 
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
@@ -11,10 +11,10 @@ use bytes::{Bytes, BytesMut};
 use sha1::{Digest, Sha1};
 use std::collections::BTreeSet;
 
-/// A change of the membership as an operator asks for it.
+/// A requested change of the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// `unix_seconds` goes into the new member's id, as etcd does it.
+    /// Adds a member. As in etcd, `unix_seconds` is hashed into its ID.
     Add {
         peer_urls: Vec<String>,
         learner: bool,
@@ -30,12 +30,12 @@ pub enum MembershipChange {
         id: NodeId,
         peer_urls: Vec<String>,
     },
-    /// A voter becomes a learner; as part of a joint change.
+    /// Turns a voter into a learner. Valid only as part of a joint change.
     Demote {
         id: NodeId,
     },
-    /// Several members at once, through a joint configuration. Without `auto_leave` that is in
-    /// force until `LeaveJoint`.
+    /// Changes several members at once through joint consensus. Without `auto_leave`, the joint
+    /// configuration stays in effect until `LeaveJoint`.
     Joint {
         changes: Vec<MembershipChange>,
         auto_leave: bool,
@@ -43,8 +43,9 @@ pub enum MembershipChange {
     LeaveJoint,
 }
 
-/// etcd's member id: the head of SHA-1 over the sorted peer URLs, the token, and for members
-/// added later the time in decimal seconds (with an empty token).
+/// Computes a member ID as etcd does: the first 8 bytes of the SHA-1 of the sorted peer URLs and
+/// the token. Members added at run time use an empty token, followed by the time in decimal
+/// seconds.
 pub fn member_id(peer_urls: &[String], token: &str, unix_seconds: Option<u64>) -> NodeId {
     let mut urls: Vec<&String> = peer_urls.iter().collect();
     urls.sort();
@@ -56,50 +57,53 @@ pub fn member_id(peer_urls: &[String], token: &str, unix_seconds: Option<u64>) -
     if let Some(seconds) = unix_seconds {
         hash.update(seconds.to_string().as_bytes());
     }
-    NodeId(head(&hash.finalize()))
+    NodeId(first_u64(&hash.finalize()))
 }
 
-/// etcd's cluster id: the head of SHA-1 over the first members' ids, ascending.
+/// Computes a cluster ID as etcd does: the first 8 bytes of the SHA-1 of the initial members' IDs
+/// in ascending order.
 pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> ClusterId {
     let ids: BTreeSet<NodeId> = members.into_iter().collect();
     let mut hash = Sha1::new();
     for id in ids {
         hash.update(id.0.to_be_bytes());
     }
-    ClusterId(head(&hash.finalize()))
+    ClusterId(first_u64(&hash.finalize()))
 }
 
-fn head(digest: &[u8]) -> u64 {
-    let head: [u8; 8] = digest[..8].try_into().expect("SHA-1 has 20 bytes");
-    u64::from_be_bytes(head)
+fn first_u64(digest: &[u8]) -> u64 {
+    let prefix: [u8; 8] = digest[..8].try_into().expect("SHA-1 has 20 bytes");
+    u64::from_be_bytes(prefix)
 }
 
-/// The cluster id that clients of a keyspace are told: the default one's is the cluster's own.
+/// Returns the cluster ID that a keyspace's clients see. For the default keyspace, this is the
+/// cluster's own ID.
 pub fn keyspace_id(cluster: ClusterId, group: GroupId) -> ClusterId {
     if group == GroupId::ROOT {
         return cluster;
     }
     let hash =
         Sha1::new().chain_update(cluster.0.to_be_bytes()).chain_update(group.0.to_be_bytes());
-    ClusterId(head(&hash.finalize()))
+    ClusterId(first_u64(&hash.finalize()))
 }
 
-/// What the leader knows of the others, for its checks.
+/// The leader's view of the cluster's health, for validating membership changes.
 #[derive(Clone, Debug, Default)]
 pub struct Health {
     pub strict: bool,
     pub learners_max: usize,
-    /// Members (the leader itself included) that have been connected for long enough.
+    /// Members that have been connected for at least `CoreConfig::healthy_ms`, including the
+    /// leader.
     pub connected: BTreeSet<NodeId>,
-    /// Members (the leader itself included) that are connected at all.
+    /// Members that are currently connected, including the leader.
     pub up: BTreeSet<NodeId>,
-    /// Per other member how far its log is known to equal the leader's, and the leader's own.
+    /// The match index of each other member. `leader_matched` is the leader's last index.
     pub matched: Vec<(NodeId, u64)>,
     pub leader_matched: u64,
 }
 
-/// The change in the root's terms, if the leader may propose it. The order of the checks is
-/// etcd's, since clients see which one fails first.
+/// Validates a membership change on the leader and converts it to a `RootChange`. The checks run in
+/// etcd's order, because clients see the first failure.
 pub fn check_change(
     root: &RootState,
     change: MembershipChange,
@@ -152,11 +156,11 @@ pub fn check_change(
                 MembershipChange::Joint { .. } | MembershipChange::LeaveJoint => {
                     Err(ApiError::MemberNotFound)
                 }
-                // What only makes sense together with the rest is looked at together, below.
+                // Removals and demotions are validated below, as part of the whole change.
                 MembershipChange::Remove { id } => Ok(RootChange::Remove(id)),
                 MembershipChange::Demote { id } => Ok(RootChange::Demote(id)),
-                // Whether the whole leaves the cluster healthy, too: one step of a replacement
-                // alone may not.
+                // Defer the health checks too, because one step of a replacement may look unhealthy
+                // on its own.
                 other => check_change(root, other, &Health { strict: false, ..health.clone() }),
             };
             let changes = changes.into_iter().map(plain).collect::<Result<Vec<_>, _>>()?;
@@ -169,7 +173,7 @@ pub fn check_change(
         }
         MembershipChange::LeaveJoint => RootChange::LeaveJoint,
     };
-    // A voter becomes a learner only together with other changes.
+    // Among other things, this rejects a demotion outside a joint change.
     root.check(&change)?;
     Ok(change)
 }
@@ -198,14 +202,15 @@ fn quorum(voters: usize) -> usize {
 fn check_add_voter(root: &RootState) -> Result<(), ApiError> {
     let voters = root.voters().count();
     let started = root.voters().filter(|member| is_started(member)).count();
-    // One started member may always grow to two: it could not get there otherwise.
+    // Always allow growing from one started member to two, which would otherwise be impossible.
     if started == 1 && voters == 1 {
         return Ok(());
     }
     if started < quorum(voters + 1) { Err(ApiError::NotEnoughStarted) } else { Ok(()) }
 }
 
-/// Learners cost the leader as much as voters and protect nothing: the operator bounds them.
+/// Enforces the configured limit on learners, which cost the leader as much as voters but add no
+/// fault tolerance.
 pub(super) fn check_learners(
     root: &RootState,
     change: &RootChange,
@@ -222,7 +227,7 @@ pub(super) fn check_learners(
 fn check_connected(root: &RootState, health: &Health) -> Result<(), ApiError> {
     let connected = root.voters().filter(|m| health.connected.contains(&m.id)).count();
     let voters = root.voters().count();
-    // Growing from one to two needs only the one there is.
+    // Growing from one voter to two needs only the existing voter.
     let needed = quorum(voters + 1).min(voters);
     if connected < needed { Err(ApiError::Unhealthy) } else { Ok(()) }
 }
@@ -237,10 +242,12 @@ fn check_remove(root: &RootState, id: NodeId, health: &Health) -> Result<(), Api
     if left == 0 || started < quorum(left) {
         return Err(ApiError::NotEnoughStarted);
     }
-    // Who is down can go: it votes for nothing now. Anybody else may be needed.
+    // Removing a member that is down cannot hurt the quorum. A connected member may be needed for
+    // it.
     if health.up.contains(&id) {
         let active = root.voters().filter(|m| health.connected.contains(&m.id)).count();
-        // As if the one that goes were among them, even if it came back only a moment ago.
+        // Assume that `active` includes the removed member, even if it reconnected too recently to
+        // count.
         if active.saturating_sub(1) < quorum(left) {
             return Err(ApiError::Unhealthy);
         }
@@ -248,8 +255,8 @@ fn check_remove(root: &RootState, id: NodeId, health: &Health) -> Result<(), Api
     Ok(())
 }
 
-/// A joint change needs a quorum of the voters it starts from, and of those it leads to, among
-/// the members that are connected; new ones cannot be yet.
+/// Checks that the connected members form a quorum of both the old and the new voters. Members that
+/// the change adds cannot be connected yet.
 fn check_joint(root: &RootState, change: &RootChange, health: &Health) -> Result<(), ApiError> {
     let RootChange::Joint { changes, .. } = change else { return Ok(()) };
     let before: BTreeSet<NodeId> = root.voters().map(|member| member.id).collect();
@@ -277,17 +284,17 @@ fn check_promote(root: &RootState) -> Result<(), ApiError> {
     if started < quorum(voters + 1) { Err(ApiError::NotEnoughStarted) } else { Ok(()) }
 }
 
-/// A learner is in sync when it has nine tenths of what the leader has.
+/// Checks that a learner's match index is at least 90% of the leader's last index.
 fn check_in_sync(member: &Member, health: &Health) -> Result<(), ApiError> {
     let known = health.matched.iter().find(|(peer, _)| *peer == member.id);
-    // The leader is not among the others, and has all there is.
+    // The leader is not in `matched`, and has the whole log.
     let own = if member.is_learner { 0 } else { health.leader_matched };
     let matched = known.map_or(own, |&(_, matched)| matched);
     let enough = u128::from(matched) * 10 >= u128::from(health.leader_matched) * 9;
     if enough { Ok(()) } else { Err(ApiError::LearnerNotReady) }
 }
 
-/// For a follower that passes a change on to the leader.
+/// Encodes a change for forwarding to the leader.
 pub fn encode_change(change: &MembershipChange) -> Bytes {
     let mut out = BytesMut::new();
     match change {
@@ -318,6 +325,7 @@ pub fn encode_change(change: &MembershipChange) -> Bytes {
     out.freeze()
 }
 
+/// Decodes the output of `encode_change`. Returns `None` if it is malformed.
 pub fn decode_change(bytes: &Bytes) -> Option<MembershipChange> {
     let mut reader = Reader::new(bytes);
     Some(match reader.varint("change").ok()? {
@@ -337,7 +345,7 @@ pub fn decode_change(bytes: &Bytes) -> Option<MembershipChange> {
             let auto_leave = reader.bool("auto-leave flag").ok()?;
             let changes = reader.list(1, "changes", |r| r.bytes("change")).ok()?;
             let plain = |bytes: &Bytes| {
-                // One level is all there is: no stack is spent on what a peer makes up.
+                // Reject nested joint changes, so that a peer cannot cause unbounded recursion.
                 let joint = bytes.first().is_some_and(|tag| *tag == 6);
                 if joint { None } else { decode_change(bytes) }
             };
@@ -396,7 +404,7 @@ mod tests {
         };
         let demote = MembershipChange::Demote { id: NodeId(3) };
         let remove = MembershipChange::Remove { id: NodeId(1) };
-        // A voter becomes a learner beside other changes, or alone in a joint one.
+        // A demotion is valid only inside a joint change, with or without other changes.
         let three = root(&[1, 2, 3]);
         joint(vec![demote.clone()], &three).expect("two voters are left");
         joint(vec![demote.clone(), remove.clone()], &three).expect("one voter is left");
@@ -405,7 +413,7 @@ mod tests {
             Err(ApiError::MemberNotFound),
             "a plain change makes no learner of a voter"
         );
-        // The last voter may go when another one comes, once that one is connected.
+        // The last voter can be replaced only by a voter that is connected.
         let lone = root(&[1]);
         let swap = joint(vec![add, remove.clone()], &lone);
         assert_eq!(swap, Err(ApiError::Unhealthy), "nobody has heard of the new one");

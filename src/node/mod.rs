@@ -1,21 +1,27 @@
-//! One member: a pure core, and around it (elsewhere) the thin loop that moves bytes.
+//! One cluster member: a deterministic core, its workers, and the async runtime that performs their
+//! I/O.
 //!
 //! ```text
-//!            Action                               Effect, in the order in which they must happen
-//!  ticks, frames, requests ──►  Core::handle  ──►  frames, answers, roles
-//!  persisted, applied, ...      Core::end_turn     jobs for the lanes: log, state, store
+//!            Action                               Effect, in execution order
+//!  ticks, frames, requests ──►  Core::handle  ──►  frames, responses, role changes
+//!  persisted, applied, ...      Core::end_turn     jobs for the WAL, apply and store workers
 //! ```
 //!
-//! Everything a member decides is decided in `core` and its neighbours, on values alone; the
-//! simulator drives exactly these objects, event by event. `engine` has the core and its lanes side by
-//! side.
+//! `core` and the modules that extend `Core` make all of a member's decisions, without I/O. The
+//! simulator drives the same objects one event at a time. `engine` bundles the core with its
+//! workers.
 //!
-//! Promises: a request is answered once (or cancelled); a proposal whose fate is unknown is never
-//! sent again; a read is answered only at an index that was confirmed after it began and is
-//! applied here; a lease never ends early; nothing queues without a bound.
+//! Guarantees:
 //!
-//! Read first: `action` (what can happen, what can be wanted), `core`, then `requests`, `reads`,
-//! `leases`, `changes`, `fetch`; `boot` for data directories.
+//! - Every request is answered exactly once, unless it is cancelled.
+//! - A proposal whose outcome is unknown is never resent.
+//! - A linearizable read is served only at an index that was confirmed after the read began, and
+//!   that this member has applied.
+//! - A lease never expires early.
+//! - Every queue is bounded.
+//!
+//! Start with `action` and `effect` (the core's inputs and outputs) and `core`, then read
+//! `requests`, `reads`, `leases`, `changes` and `fetch`. `boot` opens data directories.
 
 pub mod action;
 mod agreement;

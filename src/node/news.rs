@@ -1,8 +1,8 @@
-//! What a member's core wants people to hear of: who leads, who is in the cluster, which alarms
-//! are raised. Plain values: `telling` writes them into the log, the simulator reads them.
+//! Cluster events that the core reports: changes of leader, membership and alarms. `telling` logs
+//! them, and the simulator inspects them.
 //!
-//! News is told when it is known to be true here (applied, or seen by raft), by every member, and
-//! nothing acts on it.
+//! Each member reports an event when it has applied the change or its Raft replica has observed it.
+//! No logic depends on these events.
 
 use super::core::Core;
 use super::effect::{Effect, Told};
@@ -14,45 +14,48 @@ use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, Member, NodeId, Term};
 use std::collections::BTreeSet;
 
-/// Nobody leads for so many election timeouts: then it is worth a line, and again each time that
-/// it has lasted twice as long.
+/// Number of election timeouts without a leader before a warning is logged. The warning is repeated
+/// each time the outage has doubled in length.
 const LEADERLESS_TIMEOUTS: u64 = 3;
-/// At the latest it is said again after this.
-const LEADERLESS_AGAIN_MS: u64 = 60_000;
+/// Maximum interval between repeated warnings about a missing leader.
+const LEADERLESS_REPEAT_MS_MAX: u64 = 60_000;
 
+/// A cluster event that is worth logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// Another leader than before, as this member sees it; `NodeId::NONE` is nobody.
+    /// This member has observed a leader change. `NodeId::NONE` means no leader.
     Leader {
         group: GroupId,
         term: Term,
         leader: NodeId,
         before: NodeId,
     },
-    /// Still nobody leads. Writes and linearizable reads wait.
+    /// The group still has no leader, so writes and linearizable reads are blocked.
     NoLeader {
         group: GroupId,
         term: Term,
         for_ms: u64,
-        /// Voters without a stream from here: with a quorum of them away there is no leader.
+        /// The voters that this member is not connected to. If they include a quorum, no leader can
+        /// be elected here.
         away: Vec<NodeId>,
     },
     MemberAdded(Member),
     MemberRemoved(Member),
-    /// The learner is a voter now.
+    /// A learner became a voter.
     MemberPromoted(Member),
     MemberDemoted(Member),
-    /// Its peer URLs are others now.
+    /// A member's peer URLs changed.
     MemberMoved(Member),
-    /// It has said who it is: it is started.
+    /// A member has started and published its name, client URLs and incarnation.
     MemberPublished(Member),
-    /// A keyspace has a new target, or has reached it.
+    /// A keyspace has been given a new placement target, or has reached its target.
     KeyspaceMoves {
         name: String,
         to: Members,
         reason: Reason,
         is_done: bool,
-        /// Copies that those whom it leaves still have.
+        /// Number of replicas, of any keyspace, that remain on the members that this keyspace is
+        /// leaving.
         remaining: usize,
     },
     AlarmRaised {
@@ -65,7 +68,7 @@ pub enum News {
         member: NodeId,
         alarm: AlarmKind,
     },
-    /// The cluster version has risen.
+    /// The cluster version was raised.
     ClusterVersion(ClusterVersion),
     /// A peer has forwarded a proposal that this member could not apply.
     ProposalDropped {
@@ -74,7 +77,7 @@ pub enum News {
 }
 
 impl News {
-    /// A short name, for counters.
+    /// Returns a short name for the event, for use in counters.
     #[cfg(any(test, feature = "inside"))]
     pub fn name(&self) -> &'static str {
         match self {
@@ -115,14 +118,14 @@ pub(super) fn of_moves(before: &RootState, now: &RootState) -> Vec<News> {
     news.collect()
 }
 
-/// Since when a group has had no leader, and when that is to be told next.
+/// When a group lost its leader, and when to log the next warning about that.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leaderless {
     since_ms: u64,
-    tell_ms: u64,
+    report_at_ms: u64,
 }
 
-/// What has changed from one membership to the next.
+/// Returns the events for the membership and version changes between two root states.
 pub(super) fn of_members(before: &RootState, after: &RootState) -> Vec<News> {
     let mut news = Vec::new();
     if after.version != before.version {
@@ -140,8 +143,8 @@ pub(super) fn of_members(before: &RootState, after: &RootState) -> Vec<News> {
             continue;
         };
         if was.is_learner != is.is_learner {
-            let told = if is.is_learner { News::MemberDemoted } else { News::MemberPromoted };
-            news.push(told(member.clone()));
+            let event = if is.is_learner { News::MemberDemoted } else { News::MemberPromoted };
+            news.push(event(member.clone()));
         }
         if was.peer_urls != is.peer_urls {
             news.push(News::MemberMoved(member.clone()));
@@ -155,7 +158,7 @@ pub(super) fn of_members(before: &RootState, after: &RootState) -> Vec<News> {
     news
 }
 
-/// What has changed from one set of alarms to the next.
+/// Returns the events for the differences between two sets of alarms.
 pub(super) fn of_alarms(
     group: GroupId,
     before: &[(NodeId, AlarmKind)],
@@ -171,7 +174,7 @@ pub(super) fn of_alarms(
 }
 
 impl Core {
-    pub(super) fn tell_leader(&mut self, before: NodeId, soft: SoftState) {
+    pub(super) fn report_leader(&mut self, before: NodeId, soft: SoftState) {
         let SoftState { group, leader, term, .. } = soft;
         if before != leader {
             let news = News::Leader { group, term, leader, before };
@@ -182,25 +185,25 @@ impl Core {
         }
     }
 
-    /// With every tick: says so if the group has been without a leader for too long.
-    pub(super) fn tell_leaderless(&mut self, group: GroupId) {
+    /// Reports a group that has been without a leader for too long. Called on every tick.
+    pub(super) fn report_leaderless(&mut self, group: GroupId) {
         let (now, node, peers) = (self.now_ms, self.config.node, &self.peers);
-        let entry = self.groups.get_mut(&group).expect("the host has only groups of this core");
+        let entry = self.groups.get_mut(&group).expect("every group of the host is known to the core");
         if !entry.soft.leader.is_none() || self.removal.is_some() {
             return;
         }
-        let patience = LEADERLESS_TIMEOUTS * self.config.election_ms();
-        let begins = Leaderless { since_ms: now, tell_ms: now + patience };
+        let delay_ms = LEADERLESS_TIMEOUTS * self.config.election_ms();
+        let begins = Leaderless { since_ms: now, report_at_ms: now + delay_ms };
         let waiting = entry.leaderless.get_or_insert(begins);
-        if now < waiting.tell_ms {
+        if now < waiting.report_at_ms {
             return;
         }
         let for_ms = now - waiting.since_ms;
-        waiting.tell_ms = now + for_ms.min(LEADERLESS_AGAIN_MS);
+        waiting.report_at_ms = now + for_ms.min(LEADERLESS_REPEAT_MS_MAX);
         let voters: BTreeSet<NodeId> =
             entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
-        let is_away = |id: &NodeId| *id != node && !peers.get(id).is_some_and(|peer| peer.up);
-        let away = voters.into_iter().filter(is_away).collect();
+        let is_unreachable = |id: &NodeId| *id != node && !peers.get(id).is_some_and(|peer| peer.up);
+        let away = voters.into_iter().filter(is_unreachable).collect();
         let news = News::NoLeader { group, term: entry.soft.term, for_ms, away };
         self.out.push(Effect::Tell(Told::News(news)));
     }

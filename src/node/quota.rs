@@ -1,17 +1,17 @@
-//! How much a member may hold: what refuses writes that add data, and when it ends.
+//! Storage quotas and the NOSPACE alarm.
 //!
-//! As in etcd an estimate per write (`mvcc::quota_cost`) is checked before the log by the member
-//! that the client asked. It comes on top of what the trees hold, written or not, and of what the
-//! member's other writes on their way will add: so the quota is passed at most by what is on its
-//! way through other members. A full disk refuses the same writes, but raises the alarm only where the
-//! group cannot commit without this member (`full_disk`).
+//! As in etcd, the member that receives a write checks its estimated cost (`mvcc::quota_cost`)
+//! before proposing it. The cost is added to the size of the trees, checkpointed or not, and to the
+//! cost of this member's other pending writes. So only writes in flight through other members can
+//! exceed the quota. A full disk refuses the same writes, but raises the alarm only if the group
+//! cannot commit without this member (`full_disk`).
 //!
-//! A further keyspace may have a quota of its own, within the member's: then it is full by itself, and the
-//! others go on.
+//! A named keyspace may have its own quota within the member's. Reaching it does not affect other
+//! keyspaces.
 //!
-//! The NOSPACE alarm is its member's word for "I am full", and goes through the log. Once the
-//! member has had room for a while it takes its word back, as an operator would (`alarm disarm`);
-//! for a member that was removed the leader does.
+//! A member raises NOSPACE through the Raft log to declare that it is full. After it has had enough
+//! space for a while, it disarms its alarm, as an operator would with `alarm disarm`. The leader
+//! disarms the alarms of removed members.
 
 use super::action::{Answer, Token};
 use super::core::Core;
@@ -23,37 +23,38 @@ use crate::types::command::{AlarmAction, AlarmKind, AlarmRequest, Command, Reque
 use crate::types::placement::PlaceCommand;
 use crate::types::{AnyCommand, ApiError, GroupId, NodeId, RootCommand};
 
-/// A NOSPACE alarm that has not shown up by then is raised again.
+/// Time after which a proposed NOSPACE alarm that has not been applied is proposed again.
 const ALARM_RETRY_MS: u64 = 1_000;
-/// How long there must have been room before NOSPACE ends by itself.
-const ROOMY_MS: u64 = 5_000;
+/// How long there must have been enough space before NOSPACE is disarmed automatically.
+const DISARM_AFTER_MS: u64 = 5_000;
 
-/// Whether a command of this cost fits. `quota_bytes` 0 is unlimited (the configuration has
-/// turned etcd's 0 into its default by then).
-pub fn fits(cost: u64, held_bytes: u64, quota_bytes: u64) -> bool {
-    cost == 0 || quota_bytes == 0 || held_bytes.saturating_add(cost) < quota_bytes
+/// Returns whether a command of this cost fits in the quota. A `quota_bytes` of 0 means unlimited;
+/// the configuration has already replaced etcd's 0 with the default quota.
+pub fn fits(cost: u64, used_bytes: u64, quota_bytes: u64) -> bool {
+    cost == 0 || quota_bytes == 0 || used_bytes.saturating_add(cost) < quota_bytes
 }
 
-/// Whether so much of the quota is free that an alarm would not be back at once: a quarter.
-pub fn is_roomy(held_bytes: u64, quota_bytes: u64) -> bool {
-    quota_bytes == 0 || held_bytes < quota_bytes / 4 * 3
+/// Returns whether more than a quarter of the quota is free, so that a disarmed alarm would not
+/// return immediately.
+pub fn is_roomy(used_bytes: u64, quota_bytes: u64) -> bool {
+    quota_bytes == 0 || used_bytes < quota_bytes / 4 * 3
 }
 
 impl Core {
-    /// Whether a command of this cost, and all others on their way, fit into the quotas of this member and of
-    /// the keyspace.
+    /// Returns whether a command of this cost, plus all pending ones, fits in both the member's and
+    /// the keyspace's quota.
     fn fits_quota(&self, group: GroupId, cost: u64) -> bool {
-        let held = self.pressure.in_use_bytes.saturating_add(self.promised_bytes);
+        let held = self.pressure.in_use_bytes.saturating_add(self.pending_bytes);
         let entry = &self.groups[&group];
         fits(cost, held, self.config.quota_bytes)
             && fits(
                 cost,
-                entry.held_bytes.saturating_add(entry.promised_bytes),
+                entry.used_bytes.saturating_add(entry.pending_bytes),
                 self.own_quota(group),
             )
     }
 
-    /// What the group's keyspace may take by itself; 0 is unlimited.
+    /// Returns the keyspace's own quota in bytes; 0 means unlimited.
     fn own_quota(&self, group: GroupId) -> u64 {
         self.root.catalogue.groups.get(&group).map_or(0, |listed| listed.keyspace.quota_bytes)
     }
@@ -63,7 +64,8 @@ impl Core {
         is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes) && self.has_spare_disk()
     }
 
-    /// Refuses what does not fit, and raises the alarm.
+    /// Refuses a write that exceeds a quota or finds the disk full, and raises NOSPACE if
+    /// appropriate.
     pub(super) fn check_space(&mut self, group: GroupId, cost: u64) -> Result<(), ApiError> {
         if cost == 0 {
             return Ok(());
@@ -91,20 +93,20 @@ impl Core {
     fn raise_nospace(&mut self, group: GroupId) {
         let (now, node) = (self.now_ms, self.config.node);
         let entry = self.group_mut(group);
-        if entry.nospace_told_ms.is_some_and(|told| now < told + ALARM_RETRY_MS) {
+        if entry.nospace_proposed_ms.is_some_and(|at| now < at + ALARM_RETRY_MS) {
             return;
         }
-        entry.nospace_told_ms = Some(now);
+        entry.nospace_proposed_ms = Some(now);
         self.change_nospace(group, AlarmAction::Activate, node);
     }
 
     fn change_nospace(&mut self, group: GroupId, action: AlarmAction, member: NodeId) {
         let alarm = AlarmRequest { action, member, kind: Some(AlarmKind::NoSpace) };
-        self.propose_inside(group, Command::Alarm(alarm), RequestKind::Proposal);
+        self.propose_internal(group, Command::Alarm(alarm), RequestKind::Proposal);
     }
 
-    /// Raises the alarm when this member is full by what others have let in, and takes one back that
-    /// has been out of date for a while.
+    /// Raises NOSPACE if writes through other members have filled this member, and disarms an alarm
+    /// that has been obsolete for `DISARM_AFTER_MS`.
     pub(super) fn review_nospace(&mut self, group: GroupId) {
         // As in etcd, a disarmed alarm stays off until the next write, even above the quota.
         let is_over_quota = !self.fits_quota(group, 1) && !self.groups[&group].is_disarmed;
@@ -115,24 +117,24 @@ impl Core {
             true => self.fits_quota(group, 1),
             false => {
                 is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes)
-                    && is_roomy(entry.held_bytes, self.own_quota(group))
+                    && is_roomy(entry.used_bytes, self.own_quota(group))
             }
         };
-        let is_roomy = is_below_quota && (!self.disk.is_full || self.others_have_room(group));
+        let is_roomy = is_below_quota && (!self.disk.is_full || self.others_have_space(group));
         let is_gone = |id| self.root.removed.contains(&id) || !self.root.catalogue.is_on(group, id);
-        let is_void =
+        let is_obsolete =
             |member: NodeId| (member == node && is_roomy) || (entry.leads() && is_gone(member));
-        let void = entry.alarms.iter().find(|(m, kind)| *kind == AlarmKind::NoSpace && is_void(*m));
-        let void = void.map(|(member, _)| *member);
-        let since = &mut self.group_mut(group).roomy_since_ms;
-        match (void, *since) {
+        let obsolete = entry.alarms.iter().find(|(m, kind)| *kind == AlarmKind::NoSpace && is_obsolete(*m));
+        let obsolete = obsolete.map(|(member, _)| *member);
+        let since = &mut self.group_mut(group).nospace_obsolete_since_ms;
+        match (obsolete, *since) {
             (None, _) => *since = None,
             (Some(_), None) => *since = Some(now),
-            (Some(member), Some(at)) if now >= at + ROOMY_MS => {
-                // If it gets lost, once more after the same time.
+            (Some(member), Some(at)) if now >= at + DISARM_AFTER_MS => {
+                // Restart the timer, so that a lost proposal is retried after the same delay.
                 *since = Some(now);
                 match member == node && self.disk.is_full {
-                    true => self.step_aside(group),
+                    true => self.reset_after_disarm(group),
                     false => self.out.push(Effect::Tell(Told::Room(group))),
                 }
                 self.change_nospace(group, AlarmAction::Deactivate, member);
@@ -141,7 +143,7 @@ impl Core {
         }
     }
 
-    /// One at a time, and whoever asks for it waits for its end.
+    /// Starts a defragmentation unless one is running. The request is answered when it finishes.
     pub(super) fn defragment(&mut self, token: Token) {
         if self.is_leaving() {
             return self.reply(token, Err(ApiError::Stopped));
@@ -154,7 +156,8 @@ impl Core {
     }
 }
 
-/// Whether the command adds users, roles or keyspaces. No quota counts those, but an exhausted disk refuses them.
+/// Whether the command adds users, roles or keyspaces. No quota counts those, but an exhausted disk
+/// refuses them.
 pub(super) fn adds_metadata(command: &AnyCommand) -> bool {
     matches!(
         command,
@@ -171,8 +174,8 @@ pub(super) fn adds_metadata(command: &AnyCommand) -> bool {
     )
 }
 
-/// Whether a CORRUPT alarm refuses the command: everything that changes keys or leases, save
-/// what keeps a lease alive and what clears alarms.
+/// Returns whether a CORRUPT alarm blocks the command. That is every command that changes keys or
+/// leases, except for lease checkpoints.
 pub fn changes_data(command: &Command) -> bool {
     match command {
         Command::Put(_)

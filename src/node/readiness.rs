@@ -1,15 +1,19 @@
-//! Tracks which replicas have caught up, so that a member never answers from a state older than one it has served.
+//! Tracks which replicas have caught up, so that a member never answers from a state older than one
+//! it has served.
 //!
-//! After a crash the store is behind the WAL. Replaying the WAL is not enough either: the commit index on disk lags,
-//! and an installed snapshot is visible before it is durable. A replica that was just bootstrapped, restored or
-//! added has never been compared with its group at all. So a replica serves clients only after one of these:
+//! After a crash the store is behind the WAL. Replaying the WAL is not enough either: the commit
+//! index on disk lags, and an installed snapshot is visible before it is durable. A replica that
+//! was just bootstrapped, restored or added has never been compared with its group at all. So a
+//! replica serves clients only after one of these:
 //!
-//! - it has completed a read-index round and applied up to that index, which covers everything committed earlier;
-//! - the previous process had caught it up and stopped gracefully at this very state (`clean_shutdown`);
+//! - it has completed a read-index round and applied up to that index, which covers everything
+//!   committed earlier;
+//! - the previous process had caught it up and stopped gracefully at this very state
+//!   (`clean_shutdown`);
 //! - its keyspace was created after the root group had caught up, so no earlier answer exists.
 //!
-//! The root group routes every request, so no keyspace is served before it has caught up. A replica that has caught
-//! up stays so: within one process the applied state only moves forward.
+//! The root group routes every request, so no keyspace is served before it has caught up. A replica
+//! that has caught up stays so: within one process the applied state only moves forward.
 
 use super::action::Action;
 use super::handle::NodeHandle;
@@ -24,13 +28,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A request waits this long plus two election timeouts. With the default timeouts that is less than the 5 s after
-/// which etcdctl gives up, so its user sees the reason.
+/// A request waits this long plus two election timeouts. With the default timeouts that is less
+/// than the 5 s after which etcdctl gives up, so its user sees the reason.
 const WAIT: Duration = Duration::from_secs(2);
-/// Pauses between failed rounds. The first is short because the core learns of a new replica a moment late.
+/// Bounds of the backoff between failed rounds. The minimum is short because the core learns of a
+/// new replica slightly after this module does.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(200);
-/// How often the log names the keyspaces that are still waiting, and how many of them.
+/// Interval between warnings about keyspaces that are still catching up. Each lists at most
+/// `REPORTED_NAMES_MAX` names.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const REPORTED_NAMES_MAX: usize = 10;
 
@@ -44,6 +50,7 @@ pub enum Cause {
 }
 
 impl Cause {
+    /// All causes.
     pub const ALL: [Cause; 2] = [Cause::UncleanShutdown, Cause::NewReplica];
 
     /// The value of the `cause` label in metrics.
@@ -103,9 +110,9 @@ pub(super) struct Readiness {
     state: Mutex<State>,
     /// Lets requests skip the lock in the usual case.
     any_pending: AtomicBool,
-    /// A replica was added to the pending ones.
+    /// Notified when a replica becomes pending.
     added: Notify,
-    /// A replica has caught up or left.
+    /// Notified when a replica has caught up or left this member.
     removed: Notify,
 }
 
@@ -125,12 +132,13 @@ impl Readiness {
         self.added.notify_one();
     }
 
-    /// For the first start on a data directory, which has no previous shutdown.
+    /// Marks every pending replica as new. Used at the first start on a data directory, which had
+    /// no previous shutdown.
     pub fn mark_all_new(&self) {
         lock(&self.state).pending.values_mut().for_each(|it| it.cause = Cause::NewReplica);
     }
 
-    /// The replica has caught up, or is no longer on this member.
+    /// Stops tracking a replica that has caught up or left this member.
     pub fn remove(&self, group: GroupId) {
         self.remove_if(group, |_| true);
     }
@@ -144,6 +152,7 @@ impl Readiness {
         }
     }
 
+    /// Returns whether both `group` and the root group have caught up.
     pub fn is_current(&self, group: GroupId) -> bool {
         self.blocker(group).is_none()
     }
@@ -162,8 +171,9 @@ impl Readiness {
         lock(&self.state).pending.iter().map(|(group, it)| (*group, it.cause)).collect()
     }
 
-    /// The pending replicas that no task is catching up yet, with their generations.
-    fn take_unattended(&self) -> Vec<(GroupId, u64)> {
+    /// Returns the pending replicas that have no catch-up task yet, with their generations, and
+    /// marks them as having one.
+    fn take_unassigned(&self) -> Vec<(GroupId, u64)> {
         let mut state = lock(&self.state);
         let take = |(group, it): (&GroupId, &mut Pending)| {
             (!std::mem::replace(&mut it.has_task, true)).then_some((*group, it.generation))
@@ -189,7 +199,8 @@ impl Shared {
 }
 
 impl NodeHandle {
-    /// Whether this keyspace's state here is at least as new as anything this member has served from it.
+    /// Whether this keyspace's state here is at least as new as anything this member has served
+    /// from it.
     pub fn is_current(&self) -> bool {
         self.is_group_current(self.group())
     }
@@ -217,7 +228,7 @@ impl NodeHandle {
         let election = Duration::from_millis(shared.election_ms.load(Ordering::Relaxed));
         let deadline = clock.now() + WAIT + 2 * election;
         loop {
-            // Created before the check, so that no change falls between the two.
+            // Created before the check, so that a notification in between is not missed.
             let removed = shared.readiness.removed.notified();
             if self.is_current() {
                 return Ok(());
@@ -232,7 +243,8 @@ impl NodeHandle {
     }
 }
 
-/// Catches up every pending replica, whether or not a client asks for it: its quorum may be gone by the time one does.
+/// Catches up every pending replica without waiting for a client request, because the quorum may be
+/// gone by the time a request arrives.
 pub(super) async fn run(shared: Arc<Shared>) {
     let (clock, readiness) = (&*shared.io.clock, &shared.readiness);
     if let Some((group, cause)) = readiness.blocker(GroupId::ROOT) {
@@ -241,7 +253,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
     let mut report_at = None;
     loop {
-        for (group, generation) in readiness.take_unattended() {
+        for (group, generation) in readiness.take_unassigned() {
             let task = Box::pin(catch_up(shared.clone(), group, generation));
             shared.io.tasks.spawn("catch-up", TaskKind::Shared, task);
             report_at.get_or_insert(clock.now() + REPORT_INTERVAL);

@@ -1,23 +1,26 @@
-//! Linearizable reads of one group: read-index rounds, shared by all reads that wait.
+//! Batches one group's linearizable reads into read-index rounds.
 //!
-//! A read joins the round that is issued next, never one that is under way: a round proves
-//! leadership at a moment after every read in it began. Its answer is an index; the reads are
-//! answered once that index is applied here. A round that stays without an answer for
-//! `ROUND_RETRY_MS` is given up and its reads join a new one.
+//! A read always joins the next round, never one in flight, because a round must confirm leadership
+//! after all of its reads began. The round yields an index, and its reads are answered once this
+//! member has applied that index. A round without a response after `ROUND_RETRY_MS` is abandoned,
+//! and its reads join a new one.
 
 use super::action::Token;
 use crate::types::{LeaseId, LogIndex, NodeId, RequestId, Term};
 use std::collections::BTreeMap;
 
+/// Time after which an unanswered read-index round or lease request is retried.
 pub const ROUND_RETRY_MS: u64 = 500;
-/// Rounds under way at once: enough that reads need not wait for a whole round before theirs.
+/// Maximum number of rounds in flight. Several are allowed so that a read need not wait for the
+/// previous round to finish.
 const ROUNDS_MAX: usize = 8;
 
-/// Who waits for a read point.
+/// The party that is waiting for a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reader {
     Client(Token),
-    /// A lease question that this member, as leader of `term`, answers once it is confirmed.
+    /// A keepalive or TTL query that this member answers once its leadership in `term` is
+    /// confirmed.
     Lease {
         asker: LeaseAsker,
         lease: LeaseId,
@@ -28,13 +31,15 @@ pub enum Reader {
     Membership,
 }
 
+/// The origin of a lease request: this member or a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseAsker {
-    /// A request of this member.
+    /// A request on this member, by sequence number.
     Here(u64),
     There(NodeId, RequestId),
 }
 
+/// A read that is waiting for its read index to be confirmed and applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waiting {
     pub reader: Reader,
@@ -48,22 +53,25 @@ struct Round {
     issued_ms: u64,
 }
 
+/// The pending linearizable reads of one group.
 #[derive(Debug, Default)]
 pub struct Reads {
     queued: Vec<Waiting>,
     rounds: BTreeMap<u64, Round>,
-    /// Confirmed, waiting for their index to be applied.
+    /// Reads with a confirmed index, waiting for that index to be applied.
     confirmed: BTreeMap<LogIndex, Vec<Waiting>>,
-    /// After a round was dropped: not before this time, unless the leader changes.
+    /// After a round is dropped, no new round starts before this time unless the leader changes.
     not_before_ms: u64,
 }
 
 impl Reads {
+    /// Queues a read for the next round.
     pub fn push(&mut self, waiting: Waiting) {
         self.queued.push(waiting);
     }
 
-    /// Starts a round under `context` if reads wait for one.
+    /// Starts a round with ID `context` for the queued reads, if there are any and a round is
+    /// allowed. Returns whether it started one.
     pub fn issue(&mut self, now_ms: u64, context: u64) -> bool {
         if self.queued.is_empty() || self.rounds.len() >= ROUNDS_MAX || now_ms < self.not_before_ms
         {
@@ -75,14 +83,14 @@ impl Reads {
         true
     }
 
-    /// The round has its index. Contexts that are not known (any more) are ignored.
+    /// Records the read index of a round. Unknown or abandoned rounds are ignored.
     pub fn ready(&mut self, context: u64, index: LogIndex) {
         if let Some(round) = self.rounds.remove(&context) {
             self.confirmed.entry(index).or_default().extend(round.readers);
         }
     }
 
-    /// The round came to nothing: its reads go into a later one.
+    /// Requeues the reads of a round that Raft dropped, and delays the next round.
     pub fn dropped(&mut self, context: u64, now_ms: u64) {
         if let Some(mut round) = self.rounds.remove(&context) {
             round.readers.append(&mut self.queued);
@@ -91,7 +99,7 @@ impl Reads {
         }
     }
 
-    /// Reads that may be answered now that `applied` is applied.
+    /// Removes and returns the reads whose read index is at most `applied`.
     pub fn take_applied(&mut self, applied: LogIndex) -> Vec<Waiting> {
         if self.confirmed.keys().next().is_none_or(|&index| index > applied) {
             return Vec::new();
@@ -100,14 +108,15 @@ impl Reads {
         std::mem::replace(&mut self.confirmed, later).into_values().flatten().collect()
     }
 
-    /// Another leader: rounds under way are lost, and their reads are given back.
+    /// Abandons the rounds in flight after a leader change, and returns their reads.
     pub fn leader_changed(&mut self) -> Vec<Waiting> {
         self.not_before_ms = 0;
         let rounds = std::mem::take(&mut self.rounds);
         rounds.into_values().flat_map(|round| round.readers).collect()
     }
 
-    /// Gives up rounds without an answer, and gives back the reads whose time is over.
+    /// Requeues the reads of rounds that got no response in time, then removes and returns the
+    /// reads that are past their deadline.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Waiting> {
         let stale: Vec<u64> = self
             .rounds
@@ -116,40 +125,43 @@ impl Reads {
             .map(|(&context, _)| context)
             .collect();
         for context in stale {
-            let mut round = self.rounds.remove(&context).expect("it was there a moment ago");
+            let mut round = self.rounds.remove(&context).expect("it was just looked up");
             round.readers.append(&mut self.queued);
             self.queued = round.readers;
         }
         self.take_if(|waiting| now_ms >= waiting.deadline_ms)
     }
 
-    /// Whether anybody's time is over.
+    /// Returns whether any read is past its deadline.
     pub fn is_late(&self, now_ms: u64) -> bool {
         let rounds = self.rounds.values().map(|round| &round.readers);
         let lists = std::iter::once(&self.queued).chain(rounds).chain(self.confirmed.values());
         lists.flatten().any(|waiting| now_ms >= waiting.deadline_ms)
     }
 
-    /// Forgets a client's read.
+    /// Removes a client's read, and returns whether it was found.
     pub fn cancel(&mut self, token: Token) -> bool {
         !self.take_if(|waiting| waiting.reader == Reader::Client(token)).is_empty()
     }
 
+    /// Removes and returns all pending reads.
     pub fn take_all(&mut self) -> Vec<Waiting> {
         self.take_if(|_| true)
     }
 
-    /// Whether reads wait for a round of theirs.
+    /// Returns whether any read is waiting for a round to start.
     pub fn is_queued(&self) -> bool {
         !self.queued.is_empty()
     }
 
+    /// Returns the number of pending reads.
     pub fn len(&self) -> usize {
         self.queued.len()
             + self.rounds.values().map(|round| round.readers.len()).sum::<usize>()
             + self.confirmed.values().map(Vec::len).sum::<usize>()
     }
 
+    /// Returns whether no read is pending.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -190,7 +202,7 @@ mod tests {
         assert_eq!(reads.take_applied(LogIndex(5)), [waiting(1, 7000), waiting(2, 7000)]);
         assert!(reads.tick(499).is_empty());
         assert!(reads.tick(500).is_empty());
-        // The late answer of a round that was given up no longer counts.
+        // A late response to an abandoned round is ignored.
         reads.ready(11, LogIndex(5));
         assert!(reads.take_applied(LogIndex(9)).is_empty());
         assert!(reads.issue(500, 12));

@@ -1,9 +1,9 @@
-//! Requests that go through the log, and the end of every request.
+//! The life cycle of requests: proposing, parking, timing out and responding.
 //!
-//! A proposal is checked, encoded once, and handed to raft. Raft either appends it here, forwards
-//! it to the leader, or says that it never took it: then, and only then, it is parked and tried
-//! again when a leader is known. One that was forwarded is never sent again: whether it was
-//! applied is told by apply, or nobody knows.
+//! A proposal is validated, encoded once and passed to Raft. Raft appends it, forwards it to the
+//! leader, or reports that it dropped it. Only a dropped proposal is parked and retried once a
+//! leader is known. A forwarded proposal is never resent: either it is applied, or it times out
+//! with an unknown outcome.
 
 use super::action::{Answer, Token};
 use super::core::Core;
@@ -26,54 +26,59 @@ use crate::types::{
 };
 use bytes::Bytes;
 
-/// Reads waiting in one group; beyond it "too many requests". They cost a few words each.
+/// Maximum number of waiting reads per group; more are refused with "too many requests". Each takes
+/// only a few words of memory.
 const READS_MAX: usize = 65_536;
 
-/// Numbers of the core's own requests begin here; a client's request has its token's number, so
-/// that whoever applies an entry knows whom to tell.
-pub(super) const INSIDE_SEQ: u64 = 1 << 63;
+/// First sequence number of the core's internal requests. A client request uses its token as the
+/// sequence number, so the apply worker can respond to it directly.
+pub(super) const INTERNAL_SEQ: u64 = 1 << 63;
 
-/// A request that waits for its end.
+/// A request that has not been answered yet.
 #[derive(Debug)]
 pub(super) struct Request {
-    /// `None` for what the core asks of itself.
+    /// `None` for the core's internal requests.
     pub token: Option<Token>,
     pub group: GroupId,
     pub start_ms: u64,
-    /// What it is taken to add to the store once it is applied.
+    /// Estimated bytes that the request adds to the store when it is applied.
     pub cost: u64,
     pub kind: RequestKind,
-    /// The encoded proposal, exactly while raft has not taken it.
+    /// The encoded proposal, until Raft accepts it.
     pub parked: Option<Bytes>,
 }
 
 #[derive(Debug)]
 pub(super) enum RequestKind {
     Proposal,
-    /// The member's publication of itself: not held back by the gate it opens.
+    /// This member's `PublishMember` command. It is exempt from the `Core::is_bound` gate, which it
+    /// is needed to open.
     Publish,
-    /// A keepalive or TTL question. It may be asked again: it changes nothing that counts twice.
+    /// A keepalive or TTL query. Both are idempotent, so they may be resent.
     Lease {
         lease: LeaseId,
         renew: bool,
         asked_ms: Option<u64>,
     },
-    /// A renewed lease whose checkpointed remainder must be cleared before that is told.
+    /// A keepalive that is answered once the lease's checkpointed TTL has been cleared through the
+    /// Raft log.
     Renewed {
         ttl_seconds: i64,
     },
-    /// `None` once it was passed to a leader or proposed.
+    /// A membership change. `change` is `None` once it has been forwarded or proposed.
     Membership {
         change: Option<MembershipChange>,
     },
-    /// A physical compaction that goes on: it has no deadline but the client's.
+    /// A physical compaction in progress. Only the client's own deadline applies to it.
     Compacting,
 }
 
 impl Request {
+    /// Returns whether the request is a membership change.
     pub fn is_membership(&self) -> bool {
         matches!(self.kind, RequestKind::Membership { .. })
     }
+    /// Returns the size of the parked proposal, or 0 if there is none.
     pub fn parked_bytes(&self) -> usize {
         self.parked.as_ref().map_or(0, Bytes::len)
     }
@@ -93,23 +98,24 @@ impl Core {
         self.propose_within_space(Unproposed { group, token, caller, command });
     }
 
-    /// Proposes a client's command for which the store has room.
+    /// Proposes a client command that has passed the space checks.
     pub(super) fn propose_checked(&mut self, request: Unproposed) {
         let Unproposed { group, token, caller, command } = request;
         let refused = self.refused_by_state(group, &command);
         let cost = quota_cost(&command);
-        self.take_proposal(group, token, caller, command.into(), (cost, refused));
+        self.submit_proposal(group, token, caller, command.into(), (cost, refused));
     }
 
     pub(super) fn propose_root(&mut self, token: Token, command: RootCommand) {
         match self.check_open(GroupId::ROOT) {
             Err(error) => self.reply(token, Err(error)),
-            Ok(()) => self.take_proposal(GroupId::ROOT, token, None, command.into(), (0, None)),
+            Ok(()) => self.submit_proposal(GroupId::ROOT, token, None, command.into(), (0, None)),
         }
     }
 
-    /// A proposal sets out, unless it is too large, `refused` for what it asks, or one too many.
-    fn take_proposal(
+    /// Encodes and dispatches a proposal. Fails it if it is too large, if `refused` holds an error,
+    /// or if the queue or the disk is full.
+    fn submit_proposal(
         &mut self,
         group: GroupId,
         token: Token,
@@ -118,7 +124,8 @@ impl Core {
         (cost, refused): (u64, Option<ApiError>),
     ) {
         let id = RequestId { origin: self.config.origin, seq: token.0 };
-        // What was the largest put has a little more around it; gRPC has bounded that.
+        // A load may exceed the request limit, because it wraps the largest possible put in a
+        // little framing. gRPC has already limited its size.
         let loads = matches!(command, AnyCommand::Keyspace(Command::Load(_)));
         let adds_metadata = quota::adds_metadata(&command);
         if let Err(error) = self.check_version(command.min_version()) {
@@ -126,7 +133,8 @@ impl Core {
         }
         let is_put = matches!(command, AnyCommand::Keyspace(Command::Put(_)));
         let data = encode_proposal(&Proposal { id, caller, command });
-        // The decoder has limits of its own, and an entry beyond them would stop every member. A put has none.
+        // A committed entry that exceeds the decoder's limits would stop every member. A put cannot
+        // exceed them.
         let is_decodable = || is_put || decode_proposal(&data).is_ok();
         if data.len() > self.config.request_bytes_max && !loads || !is_decodable() {
             return self.reply(token, Err(ApiError::RequestTooLarge));
@@ -138,19 +146,19 @@ impl Core {
             return self.reply(token, Err(ApiError::TooManyRequests));
         }
         let is_refused = adds_metadata && self.is_disk_exhausted() || self.is_left_behind(group);
-        if is_refused || !self.take_wal_room(data.len() as u64) {
+        if is_refused || !self.reserve_wal_space(data.len() as u64) {
             return self.reply(token, Err(ApiError::NoSpace));
         }
         let seq = self.begin(Some(token), group, RequestKind::Proposal, Some(data));
         self.requests.get_mut(&seq).expect("it has just begun").cost = cost;
-        self.promised_bytes = self.promised_bytes.saturating_add(cost);
+        self.pending_bytes = self.pending_bytes.saturating_add(cost);
         let entry = self.group_mut(group);
-        entry.promised_bytes = entry.promised_bytes.saturating_add(cost);
+        entry.pending_bytes = entry.pending_bytes.saturating_add(cost);
         self.dispatch(seq);
     }
 
-    /// Removes the forwarded proposals that a member could not apply: once committed, they would stop every member.
-    /// False if nothing is left of the message.
+    /// Removes forwarded proposals that a member could not apply, because committing one would stop
+    /// every member. Returns false if no proposal is left.
     pub(super) fn admits_forwarded(&mut self, message: &mut Message) -> bool {
         let MessageBody::Propose { data } = &mut message.body else { return true };
         let (count, version_max) = (data.len(), self.forwarded_version_max());
@@ -159,23 +167,25 @@ impl Core {
         });
         if data.len() < count {
             self.counters.frames_refused += 1;
-            self.tell_dropped_proposal(message.from);
+            self.log_dropped_proposal(message.from);
         }
         !data.is_empty()
     }
 
-    /// At most once per election timeout.
-    fn tell_dropped_proposal(&mut self, from: NodeId) {
-        if self.now_ms >= self.tell_dropped_at_ms {
-            self.tell_dropped_at_ms = self.now_ms + self.config.election_ms();
+    /// Logs a dropped proposal, at most once per election timeout.
+    fn log_dropped_proposal(&mut self, from: NodeId) {
+        if self.now_ms >= self.log_dropped_at_ms {
+            self.log_dropped_at_ms = self.now_ms + self.config.election_ms();
             self.out.push(Effect::Tell(Told::News(News::ProposalDropped { from })));
         }
     }
 
-    /// What is refused before it costs anything; a lease gets its id and its shortest time.
+    /// Runs the cheap checks that precede encoding. For a lease grant, also assigns an ID and
+    /// enforces the minimum TTL.
     fn prepare_proposal(&mut self, group: GroupId, command: &mut Command) -> Result<(), ApiError> {
         let loads = matches!(command, Command::Load(_)) && self.groups.contains_key(&group);
-        // No client of the keyspace has asked for that, but one of the default keyspace.
+        // A load is requested by a client of the default keyspace, not of the keyspace being
+        // loaded.
         self.check_open(if loads { GroupId::ROOT } else { group })?;
         if let Command::LeaseGrant { id, ttl_seconds } = command {
             *ttl_seconds = (*ttl_seconds).max(self.config.ttl_seconds_min());
@@ -186,8 +196,8 @@ impl Core {
         self.check_space(group, quota_cost(command))
     }
 
-    /// What etcd refuses when it applies: alarms, then what the command itself has wrong. A
-    /// request that is too large has been told so by then.
+    /// Returns the error that etcd would return at apply time: alarms first, then invalid
+    /// arguments. As in etcd, "request too large" takes precedence over this error.
     fn refused_by_state(&self, group: GroupId, command: &Command) -> Option<ApiError> {
         if self.has_alarm(group, AlarmKind::Corrupt) && quota::changes_data(command) {
             return Some(ApiError::Corrupt);
@@ -209,7 +219,7 @@ impl Core {
         self.groups[&group].alarms.iter().any(|(_, active)| *active == kind)
     }
 
-    /// Whether a request may begin at all.
+    /// Checks that a new request can be accepted for the group.
     pub(super) fn check_open(&self, group: GroupId) -> Result<(), ApiError> {
         if self.is_leaving() {
             return Err(ApiError::Stopped);
@@ -231,24 +241,25 @@ impl Core {
         }
     }
 
-    /// Whether clients are served in the group's keyspace.
+    /// Checks that the group's keyspace is serving clients on this member.
     pub(super) fn check_served(&self, group: GroupId) -> Result<(), ApiError> {
         self.check_known(group)?;
         self.root.catalogue.phase(group).check_served()
     }
 
-    /// A proposal of the core itself: nobody is answered.
-    pub(super) fn propose_inside(
+    /// Proposes an internal command, which has no client to respond to. Returns its sequence
+    /// number.
+    pub(super) fn propose_internal(
         &mut self,
         group: GroupId,
         command: impl Into<AnyCommand>,
         kind: RequestKind,
     ) -> u64 {
-        self.propose_inside_as(group, None, command, kind)
+        self.propose_internal_as(group, None, command, kind)
     }
 
-    /// The same where users may count for it.
-    pub(super) fn propose_inside_as(
+    /// Like `propose_internal`, with a caller for commands that are subject to permission checks.
+    pub(super) fn propose_internal_as(
         &mut self,
         group: GroupId,
         caller: Option<Caller>,
@@ -269,8 +280,8 @@ impl Core {
         seq
     }
 
-    /// Registers a request: a client's under its token, the core's own under the next number
-    /// of its range.
+    /// Registers a request and returns its sequence number: the token for a client request, or the
+    /// next number in the internal range.
     pub(super) fn begin(
         &mut self,
         token: Option<Token>,
@@ -286,7 +297,7 @@ impl Core {
             }
         };
         if let Some(token) = token {
-            assert!(token.0 < INSIDE_SEQ, "token {token:?} is in the core's own range");
+            assert!(token.0 < INTERNAL_SEQ, "token {token:?} is in the core's own range");
             let before = self.tokens.insert(token, seq);
             assert!(before.is_none(), "token {token:?} is already in use");
         }
@@ -298,7 +309,7 @@ impl Core {
         seq
     }
 
-    /// Sends a parked request on its way, or parks it (again).
+    /// Passes a request to Raft or to the leader, or parks it if that is not possible yet.
     pub(super) fn dispatch(&mut self, seq: u64) {
         let Some(request) = self.requests.get(&seq) else { return };
         let (group, now) = (request.group, self.now_ms);
@@ -315,42 +326,43 @@ impl Core {
         if is_client_write && self.is_behind() {
             return self.throttle(group, seq);
         }
-        // A leader whose stream is known to be down would never get it, and what has been forwarded
-        // is never sent again: the client would wait in vain until its deadline.
-        let away = self.leader_is_away(group);
-        let entry = self.groups.get_mut(&group).expect("requests name groups of this core");
+        // Do not forward to a disconnected leader. The proposal would be lost and never resent, so
+        // the client would wait until its deadline.
+        let away = self.is_leader_disconnected(group);
+        let entry = self.groups.get_mut(&group).expect("a request's group is known to the core");
         if gated || away || entry.soft.leader.is_none() {
             entry.parked.push_back(seq);
             return;
         }
-        let request = self.requests.get_mut(&seq).expect("it was there a moment ago");
+        let request = self.requests.get_mut(&seq).expect("it was just looked up");
         if request.is_membership() {
             return self.dispatch_membership(seq);
         }
         if let Some(data) = request.parked.take() {
             self.parked_bytes -= data.len();
             entry.outgoing.push(data);
-            self.asking.insert(group);
+            self.groups_to_flush.insert(group);
         }
     }
 
-    /// Whether the group's leader is another member, and the stream to it has broken.
-    fn leader_is_away(&self, group: GroupId) -> bool {
+    /// Returns whether the group's leader is another member and the connection to it is down.
+    fn is_leader_disconnected(&self, group: GroupId) -> bool {
         let leader = self.groups[&group].soft.leader;
         leader != self.config.node && self.peers.get(&leader).is_some_and(|peer| !peer.up)
     }
 
-    /// Client writes wait until this member's data directory and those of a quorum (in a joint
-    /// configuration of both) are bound to their ids: a disk that is wiped before that could come
-    /// back and vote against what it had acknowledged.
+    /// Returns whether this member and a quorum (of both halves of a joint configuration) have
+    /// published their incarnations. Client writes wait for this. Until then, a member with a wiped
+    /// disk could rejoin undetected and vote against writes that it had acknowledged.
     pub(super) fn is_bound(&self) -> bool {
         let bound = |id| self.root.members.get(&id).and_then(|member| member.incarnation);
         bound(self.config.node) == Some(self.config.incarnation)
             && quorum::holds(&self.groups[&GroupId::ROOT].conf, |id| bound(id).is_some())
     }
 
-    /// Raft never took these. Ours wait for a better moment. Those of other members wait too if
-    /// the cause is load, and otherwise time out at their member.
+    /// Handles proposals that Raft dropped. This member's own are parked for a retry. Other
+    /// members' are queued if the cause is load, and otherwise time out on the member that
+    /// forwarded them.
     pub(super) fn proposals_dropped(&mut self, group: GroupId, data: Vec<Bytes>, reason: Dropped) {
         let is_load = reason == Dropped::TooMany;
         for bytes in data {
@@ -372,7 +384,7 @@ impl Core {
         }
     }
 
-    /// Tries parked requests again: a leader may be known by now.
+    /// Dispatches the group's parked requests again if the group has a leader.
     pub(super) fn retry_parked(&mut self, group: GroupId) {
         let Some(entry) = self.groups.get_mut(&group) else { return };
         if entry.parked.is_empty() || entry.soft.leader.is_none() {
@@ -386,7 +398,7 @@ impl Core {
         }
     }
 
-    /// An entry of this process was applied.
+    /// Completes the request of an applied entry, if this process proposed the entry.
     pub(super) fn answer_applied(&mut self, entry: AppliedEntry) {
         let AppliedEntry { id, index, term, revision, result, late } = entry;
         if id.origin != self.config.origin {
@@ -412,7 +424,7 @@ impl Core {
                 Ok(Answer::Applied { reply, late, revision, index, term })
             }
             (_, Ok(Outcome::Root(reply))) => Ok(Answer::Root { reply, index }),
-            // The removal itself comes later, under the same request.
+            // The request stays pending: a later entry with the same request ID removes the member.
             (_, Ok(Outcome::Departing)) => return,
             (_, Ok(Outcome::Members { member, members })) => {
                 Ok(Answer::Members { member, members })
@@ -422,14 +434,14 @@ impl Core {
         self.finish(id.seq, result);
     }
 
-    /// The end of a request.
+    /// Removes a request and sends `result` to its client, if it has one.
     pub(super) fn finish(&mut self, seq: u64, result: Result<Answer, ApiError>) {
         if let Some(token) = self.forget(seq) {
             self.reply(token, result);
         }
     }
 
-    /// Forgets a request, and tells whose it was.
+    /// Removes a request and returns its client's token, if it has one.
     fn forget(&mut self, seq: u64) -> Option<Token> {
         let token = self.remove(seq)?.token?;
         self.tokens.remove(&token);
@@ -440,9 +452,9 @@ impl Core {
         let request = self.requests.remove(&seq)?;
         self.parked_bytes -= request.parked_bytes();
         self.deletions.forget(seq);
-        self.promised_bytes = self.promised_bytes.saturating_sub(request.cost);
+        self.pending_bytes = self.pending_bytes.saturating_sub(request.cost);
         if let Some(entry) = self.groups.get_mut(&request.group) {
-            entry.promised_bytes = entry.promised_bytes.saturating_sub(request.cost);
+            entry.pending_bytes = entry.pending_bytes.saturating_sub(request.cost);
         }
         Some(request)
     }
@@ -502,7 +514,7 @@ impl Core {
         }
     }
 
-    /// etcd's guess at why a request timed out.
+    /// Chooses the timeout error by etcd's heuristic for the likely cause.
     fn timeout_kind(&self, group: GroupId, start_ms: u64) -> ApiError {
         let entry = &self.groups[&group];
         let led = entry.led_since_ms;
@@ -538,10 +550,10 @@ impl Core {
         }
         entry.reads.push(Waiting { reader: Reader::Client(token), start_ms, deadline_ms });
         self.host.wake(group);
-        self.asking.insert(group);
+        self.groups_to_flush.insert(group);
     }
 
-    /// Answers the reads of a group that have their index.
+    /// Answers the group's reads whose read index has been applied.
     pub(super) fn serve_reads(&mut self, group: GroupId) {
         let entry = self.group_mut(group);
         let (applied, term) = (entry.applied, entry.soft.term);
@@ -572,7 +584,7 @@ impl Core {
             self.fail_read(group, waiting, ApiError::Timeout);
         }
         if self.groups[&group].reads.is_queued() {
-            self.asking.insert(group);
+            self.groups_to_flush.insert(group);
         }
     }
 }

@@ -1,25 +1,28 @@
-//! Groups that nobody uses rest: they get no ticks, send no heartbeats, and no turn looks at them. Group 1
-//! never does.
+//! Quiescence of idle groups. A quiesced group gets no ticks, sends no heartbeats and costs the
+//! core nothing per iteration. The root group never quiesces.
 //!
-//! With each tick a member that has further groups sends every other one `Pulse`, which says that it lives.
+//! A member that has non-root groups sends every peer a node heartbeat (`Pulse`) on each tick, to
+//! show that it is alive. A peer is *present* while its messages keep arriving.
 //!
-//! | a replica | rests | wakes |
+//! | replica | quiesces | wakes |
 //! |---|---|---|
-//! | that leads | after `Rests::after_ticks` without work, once all members that are present, and they are a quorum, have applied everything to the same hash; the pulse tells them | when it has no quorum present, when a member is back, when a member misses it |
-//! | that follows | when it is told to, in its own term and at the end of its own log | when its leader is absent, or misses a leader itself; its timer has then run for as long as the leader was silent |
-//! | of either kind | | with a request, a message of raft, or a change in group 1 that concerns it |
+//! | leader | after `Rests::after_ticks` idle ticks, if the present members are a quorum and have all applied everything with the same hash; it announces this in the node heartbeat | when a quorum is no longer present, a member returns, or a follower reports the leader as missing |
+//! | follower | when the leader announces it, if the follower has the same term and last index | when the leader is absent or itself reports a missing leader; the time for which the leader was silent counts towards the election timeout |
+//! | either | | on a request, a Raft message, or a change in the root group that concerns the group |
 //!
-//! Nothing here needs to arrive, or to arrive in order. A replica that is awake and hears no leader says in
-//! every pulse that it misses one: so a leader never rests for long beside a follower that does not, whether
-//! that has lost a pulse or was started again. Who has ceased to lead says the same for an election timeout: a
-//! follower that hears none of that finds it absent.
+//! The protocol tolerates lost and reordered messages. An awake replica that hears from no leader
+//! reports that in every node heartbeat. So a leader does not stay quiesced for long while a
+//! follower is awake, whether the follower missed the announcement or restarted. A former leader
+//! sends the same report for one election timeout, and a follower that receives none of those
+//! considers it absent.
 //!
-//! Safety owes nothing to any of it: to raft, rest is a clock that stands still.
+//! Safety does not depend on any of this: to Raft, quiescence looks like a stopped clock.
 //!
-//! A group that rests is folded (`multiraft::folding`), and its log is cut as short as the store allows.
+//! A quiesced group is evicted (`multiraft::folding`), and its Raft log is trimmed as far as the
+//! checkpoints allow.
 //!
-//! What is timed in a keyspace (leases, the end of an alarm, automatic compaction) is still looked at twice a
-//! second while it rests, and wakes it by what it proposes.
+//! Timed work (lease expiry, disarming alarms, automatic compaction) is still checked twice a
+//! second in quiesced groups. Any resulting proposal wakes the group.
 
 use super::core::Core;
 use super::group::Group;
@@ -28,12 +31,12 @@ use crate::raft::{Input, quorum};
 use crate::types::prng::Prng;
 use crate::types::{GroupId, NodeId};
 
-/// When groups rest, and how they wake.
+/// Settings for quiescing and waking groups.
 #[derive(Clone, Copy, Debug)]
 pub struct Rests {
     pub after_ticks: u32,
-    /// Of those that a peer's coming or going concerns, so many wake with each tick: elections of thousands at
-    /// once would keep the busy groups from their heartbeats.
+    /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
+    /// simultaneous elections would delay the heartbeats of busy groups.
     pub woken_per_tick: usize,
 }
 
@@ -44,61 +47,65 @@ impl Default for Rests {
 }
 
 impl Core {
-    /// Before each tick of the groups.
-    pub(super) fn wake_roused(&mut self) {
+    /// Queues the groups whose leader or quorum has gone absent, and wakes a limited number of
+    /// queued groups. Called before each Raft tick.
+    pub(super) fn wake_queued(&mut self) {
         if self.host.silence.tick() {
-            self.rouse(|core, group| !core.is_upheld(group));
-            self.inherited =
-                self.roused.iter().copied().filter(|group| self.inherits(*group)).collect();
+            self.queue_wakes(|core, group| !core.has_leader_or_quorum(group));
+            self.groups_to_take_over =
+                self.groups_to_wake.iter().copied().filter(|group| self.should_take_over(*group)).collect();
         }
         for _ in 0..self.config.rests.woken_per_tick {
-            let Some(group) = self.inherited.pop_first().or_else(|| self.roused.pop_first()) else {
+            let Some(group) = self.groups_to_take_over.pop_first().or_else(|| self.groups_to_wake.pop_first()) else {
                 break;
             };
-            self.roused.remove(&group);
-            let inherits = !self.host.is_awake(group) && self.inherits(group);
+            self.groups_to_wake.remove(&group);
+            let should_take_over = !self.host.is_awake(group) && self.should_take_over(group);
             self.host.wake(group);
-            if inherits && self.config.pre_vote {
+            if should_take_over && self.config.pre_vote {
                 self.host.step(group, Input::Campaign);
             }
         }
     }
 
-    pub(super) fn has_pulse(&self) -> bool {
-        !self.root.catalogue.groups.is_empty() && self.removal.is_none() && self.forgot.is_none()
+    pub(super) fn sends_node_heartbeats(&self) -> bool {
+        !self.root.catalogue.groups.is_empty() && self.removal.is_none() && self.outdated_copy_stop.is_none()
     }
 
-    /// Before the tick of a further group: lets it rest, or says that it misses its leader.
-    pub(super) fn review_rest(&mut self, group: GroupId, pulse: &mut Pulse) {
+    /// Quiesces a non-root group or reports its leader as missing, if either applies, and records
+    /// that in `pulse`. Called before the group's tick.
+    pub(super) fn review_quiescence(&mut self, group: GroupId, pulse: &mut Pulse) {
         let entry = self.group_mut(group);
         entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
         let entry = &self.groups[&group];
         if !entry.leads() {
-            // A heartbeat is overdue, and the answer can still come within the shortest election timeout.
-            let missed_ticks = self.config.further_heartbeat_ticks() + 1;
+            // At this point a heartbeat is overdue, but the leader can still respond within the
+            // minimum election timeout.
+            let missed_ticks = self.config.non_root_heartbeat_ticks() + 1;
             let replica = self.host.replica(group).expect("every group has a replica");
             let is_silent = replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
             if is_silent || entry.deposed_ticks > 0 {
                 pulse.missed.push(group);
             }
-        } else if self.may_call_rest(group) {
+        } else if self.may_quiesce(group) {
             pulse.resting.push((group, entry.soft.term, entry.applied));
             self.rest(group);
         }
     }
 
-    pub(super) fn send_pulse(&mut self, pulse: &Pulse) {
+    pub(super) fn send_node_heartbeat(&mut self, pulse: &Pulse) {
         for to in self.other_members() {
             self.send(to, NodeMessage::Pulse(pulse.clone()));
         }
     }
 
-    /// Any frame says that its sender lives.
+    /// Records that `peer` is alive. Any message counts.
     pub(super) fn heard_from(&mut self, peer: NodeId) {
         if self.host.silence.heard(peer) {
-            self.leaders.back_ms.insert(peer, self.now_ms);
-            // They may have gone on without it.
-            self.rouse(|core, group| core.groups.peek(group, Group::leads) == Some(true));
+            self.leaders.returned_ms.insert(peer, self.now_ms);
+            // The peer was absent, so it may have missed entries in the groups that this member
+            // leads.
+            self.queue_wakes(|core, group| core.groups.peek(group, Group::leads) == Some(true));
         }
     }
 
@@ -112,7 +119,8 @@ impl Core {
             }
         }
         for group in missed {
-            // One that is awake sends heartbeats. They may only be rarer than the other expects.
+            // Skip awake groups: their leader is already sending heartbeats, perhaps less often
+            // than the peer expects.
             let Some(entry) = self.groups.get(&group).filter(|_| !self.host.is_awake(group)) else {
                 continue;
             };
@@ -122,29 +130,31 @@ impl Core {
         }
     }
 
-    /// Lets resting groups wake with the next ticks.
-    pub(super) fn rouse(&mut self, is_concerned: impl Fn(&Core, GroupId) -> bool) {
+    /// Queues the quiesced groups that match `is_concerned` to wake on the next ticks.
+    pub(super) fn queue_wakes(&mut self, is_concerned: impl Fn(&Core, GroupId) -> bool) {
         let is_due = |group: &GroupId| !self.host.is_awake(*group) && is_concerned(self, *group);
         let due: Vec<GroupId> = self.group_ids().filter(is_due).collect();
-        self.roused.extend(due);
+        self.groups_to_wake.extend(due);
     }
 
-    /// Whether those are present whom the replica's role depends on: its quorum, or its leader.
-    fn is_upheld(&self, group: GroupId) -> bool {
+    /// Returns whether the members that the replica depends on are present: a quorum for a leader,
+    /// and the leader for a follower.
+    fn has_leader_or_quorum(&self, group: GroupId) -> bool {
         let is_present = |id| self.is_present(id);
-        let is_upheld = |entry: &Group| match entry.leads() {
+        let has_leader_or_quorum = |entry: &Group| match entry.leads() {
             true => quorum::holds(&entry.conf, is_present),
             false => is_present(entry.soft.leader),
         };
-        self.groups.peek(group, is_upheld) == Some(true)
+        self.groups.peek(group, has_leader_or_quorum) == Some(true)
     }
 
-    /// Whether the group's leader is absent and it is this member's turn to stand first. If all stood at random,
-    /// some of thousands of groups would split their votes again and again.
-    fn inherits(&self, group: GroupId) -> bool {
+    /// Returns whether the group's leader is absent and this member is designated to campaign
+    /// first. With random timeouts alone, some of thousands of groups would split their votes
+    /// repeatedly.
+    fn should_take_over(&self, group: GroupId) -> bool {
         let Some(entry) = self.groups.get(&group) else { return false };
         let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
-        // Not by the id alone: that has chosen the leader before.
+        // Hash the group ID, because the plain ID was already used to choose the previous leader.
         let turn = Prng::new(group.0).below(voters().count().max(1) as u64);
         !self.is_present(entry.soft.leader) && voters().nth(turn as usize) == Some(self.config.node)
     }
@@ -155,16 +165,16 @@ impl Core {
 
     fn is_idle(&self, group: GroupId) -> bool {
         self.host.is_quiet(group)
-            && !self.groups[&group].is_waited_for()
+            && !self.groups[&group].has_pending_work()
             && self.groups[&group].deposed_ticks == 0
-            && self.is_upheld(group)
+            && self.has_leader_or_quorum(group)
             && !self.is_leaving()
     }
 
-    fn may_call_rest(&self, group: GroupId) -> bool {
+    fn may_quiesce(&self, group: GroupId) -> bool {
         let entry = &self.groups[&group];
         let agrees = |id: &NodeId| {
-            !self.host.silence.is_present(*id) || entry.agreement.is_level(*id, &entry.trail)
+            !self.host.silence.is_present(*id) || entry.agreement.is_in_sync(*id, &entry.hash_history)
         };
         self.host.idle_ticks(group) >= self.config.rests.after_ticks
             && self.is_idle(group)
@@ -174,55 +184,57 @@ impl Core {
 
     fn rest(&mut self, group: GroupId) {
         self.host.rest(group);
-        self.roused.remove(&group);
-        // Until it has been looked at once.
+        self.groups_to_wake.remove(&group);
+        // The next scan removes the group from `timed` if it has no timed work.
         self.timed.insert(group);
         let entry = self.group_mut(group);
-        // Whoever wakes may be another process, with other data.
-        entry.forget_comparisons();
+        // A peer may restart with different data before the group wakes.
+        entry.reset_hash_comparison();
         entry.parked.shrink_to_fit();
         if let Some(held) = self.untrimmed.remove(&group) {
             self.trim(vec![(group, held)]);
         }
     }
 
-    /// Twice a second.
+    /// Evicts the quiesced groups that have no timed work. Called twice a second.
     pub(super) fn fold(&mut self) {
         let is_needed = |group| self.host.is_awake(group) || self.timed.contains(&group);
         let voters = &mut Default::default();
         self.groups.fold(|group, entry| if is_needed(group) { None } else { entry.fold(voters) });
-        self.host.fold(self.config.of_group(GroupId(GroupId::ROOT.0 + 1)));
+        self.host.fold(self.config.raft_config(GroupId(GroupId::ROOT.0 + 1)));
     }
 
-    /// Whether all members have the group's whole log, as far as this one can tell.
-    pub(super) fn rests_everywhere(&self, group: GroupId) -> bool {
-        let is_there = |id: &NodeId| self.is_present(*id) && !self.leaders.back_ms.contains_key(id);
+    /// Returns whether the group is quiesced with all members present, in which case all of them
+    /// should have the whole log.
+    pub(super) fn is_quiesced_everywhere(&self, group: GroupId) -> bool {
+        let is_there = |id: &NodeId| self.is_present(*id) && !self.leaders.returned_ms.contains_key(id);
         !self.host.is_awake(group)
-            && !self.roused.contains(&group)
+            && !self.groups_to_wake.contains(&group)
             && self.groups[&group].conf.members().iter().all(is_there)
     }
 
-    /// How many groups do not rest, group 1 among them.
+    /// Returns the number of groups that are not quiesced, including the root group.
     pub fn awake_groups(&self) -> usize {
         self.host.awake_count()
     }
 
+    /// Returns whether this member's replica of the group is quiesced.
     #[cfg(any(test, feature = "inside"))]
     pub fn is_resting(&self, group: GroupId) -> bool {
         self.groups.contains_key(&group) && !self.host.is_awake(group)
     }
 
-    /// What holds for groups that rest, at the end of every turn.
-    pub(super) fn check_rest(&self) {
+    /// Asserts the invariants of quiesced groups. Called after every iteration in debug builds.
+    pub(super) fn check_quiesced(&self) {
         for (&group, entry) in
             self.groups.unfolded().filter(|(group, _)| !self.host.is_awake(**group))
         {
-            assert!(!entry.is_waited_for(), "group {group} rests while somebody waits");
-            assert!(!entry.is_timed() || self.timed.contains(&group), "group {group} oversleeps");
+            assert!(!entry.has_pending_work(), "group {group} is quiesced with pending work");
+            assert!(!entry.has_timed_work() || self.timed.contains(&group), "group {group} is quiesced with untracked timed work");
         }
         for group in self.group_ids().filter(|group| !self.host.is_awake(*group)) {
-            let is_upheld = self.is_upheld(group) || self.roused.contains(&group);
-            assert!(is_upheld, "group {group} rests without its leader or its quorum");
+            let has_leader_or_quorum = self.has_leader_or_quorum(group) || self.groups_to_wake.contains(&group);
+            assert!(has_leader_or_quorum, "group {group} is quiesced without its leader or quorum");
         }
     }
 }

@@ -1,44 +1,46 @@
-//! A new data directory, under a new cluster id, from the state of another cluster.
+//! Creates a data directory, with a new cluster ID, from the state of another cluster.
 //!
-//! Every key, revision, lease and alarm comes over as it is, and so does what compaction has left
-//! undone; revisions go on from where the state ends. The membership does not: the members named
-//! in the configuration take the place of all others, removed ids are forgotten, and the log
-//! begins anew at the birth point of every group. Each member of the new cluster is restored from
-//! the same state with the same list of members: its state is then what all their logs begin with.
+//! All keys, revisions, leases and alarms are preserved, as is any unfinished compaction, and
+//! revisions continue from the last one. The membership is not preserved: the configured members
+//! replace all others, removed IDs are forgotten, and every group's Raft log restarts at its
+//! initial index. Each member of the new cluster must be restored from the same source with the
+//! same member list, because that is the state that all their logs start from.
 //!
-//! A placed keyspace keeps its replica count. It is restored onto every member, so that all restored
-//! stores are equal, and the running cluster then removes the surplus replicas.
+//! A placed keyspace keeps its replica count. It is restored onto every member, so that all
+//! restored stores are equal, and the running cluster then removes the surplus replicas.
 //!
-//! Members of the old cluster cannot join by mistake: ids follow from the URLs and the token, and
-//! a handshake names the cluster (`transport::handshake`).
+//! Members of the old cluster cannot join by accident: IDs are derived from the URLs and the token,
+//! and the handshake checks the cluster ID (`transport::handshake`).
 //!
 //! ## Crash safety
 //!
 //! ```text
-//! 1  member/snap/db.restoring    the store, empty; from here on the directory counts as unfinished
-//! 2  its trees, one checkpoint
-//! 3  member/wal/*                the log with every group's start, synced
-//! 4  db.restoring is renamed to db, the directory synced: the restore has happened
+//! 1  create member/snap/db.restoring, an empty store: the directory now counts as unfinished
+//! 2  fill its trees and write one checkpoint
+//! 3  create and sync member/wal/*, with the start of every group's log
+//! 4  rename db.restoring to db and sync the directory: the restore is complete
 //! ```
 //!
-//! Before 1 there is nothing. Between 1 and 4 `boot` refuses the directory
-//! (`BootError::RestoreUnfinished`): were it founded instead, an empty member would come up under
-//! the new cluster's id beside restored ones, and no log could tell them apart. A second restore
-//! clears the leftovers and begins again. After 4 the directory is whole.
+//! Between steps 1 and 4, `boot` refuses the directory (`BootError::RestoreUnfinished`). If it
+//! bootstrapped instead, an empty member would run alongside restored ones under the same cluster
+//! ID, and their Raft logs would not reveal the difference. A second restore removes the leftovers
+//! and starts over.
 //!
 //! ## What is refused
 //!
-//! A directory that holds a member; a source that a running member has open; a source any page or
-//! frame of which is damaged, a copy that was torn by the member that went on writing among them.
-//! A copy whose newest meta page is torn counts as of the checkpoint before, if that is whole.
+//! - A target directory that already holds a member.
+//! - A source that a running member has open.
+//! - A source with a damaged page or frame, including a copy that was torn by concurrent writes. If
+//!   only the newest meta page is torn, the previous checkpoint is used, provided that it is
+//!   intact.
 //!
-//! Further sources (`backup` has snapshots) implement `RestoreSource`.
+//! Other kinds of source, such as the snapshots in `backup`, implement `RestoreSource`.
 
 mod store;
 
 pub use store::{StoreSource, WalSource};
 
-use super::boot::{found_logs, found_store, restoring_path};
+use super::boot::{init_wal, init_store, restoring_path};
 use super::membership::cluster_id;
 use crate::btree::{Store, StoreIdentity, StoreOptions};
 use crate::io::Disk;
@@ -52,27 +54,30 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What the restored member is to be.
+/// The identity, location and options of the member to restore.
 #[derive(Clone, Debug)]
 pub struct RestoreConfig {
     pub data_dir: PathBuf,
     pub wal_dir: Option<PathBuf>,
-    /// All members of the new cluster, with ids from `membership::member_id`. The same for each.
+    /// All members of the new cluster, with IDs from `membership::member_id`. Every member must be
+    /// restored with the same list.
     pub members: Vec<MemberRow>,
-    /// The id of the new cluster; as etcd computes it, unless it is set.
+    /// The ID of the new cluster. By default it is computed as in etcd.
     pub cluster: ClusterId,
-    /// Which of them this directory is for.
+    /// The member that this data directory is for.
     pub node: NodeId,
-    /// Drawn anew for every directory and every attempt.
+    /// Must be a new random value for every directory and every attempt.
     pub incarnation: Incarnation,
-    /// Revisions that are left out behind the newest one, which then counts as compacted: clients that
-    /// have seen what the backup has not are told to list anew, and no revision comes twice.
+    /// Number of revisions to skip after the newest one, which is then marked as compacted. This
+    /// makes clients that have seen revisions newer than the backup list again, and keeps revisions
+    /// from being reused.
     pub skip_revisions: i64,
     pub wal: WalOptions,
     pub store: StoreOptions,
 }
 
 impl RestoreConfig {
+    /// Creates a configuration with default options and the cluster ID derived from `members`.
     pub fn new(
         data_dir: impl Into<PathBuf>,
         members: Vec<MemberRow>,
@@ -93,7 +98,7 @@ impl RestoreConfig {
     }
 }
 
-/// Why nothing was restored.
+/// An error from a restore.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]
@@ -104,29 +109,29 @@ pub enum RestoreError {
     /// The member to restore is not among the members of the new cluster.
     #[error("member {node} is not in the new cluster; check --name and --initial-cluster")]
     NotAMember { node: NodeId },
-    /// A running member has the source open: what is read now does not belong together.
+    /// A running member has the source open, so reading it would give inconsistent data.
     #[error(
         "{path} is in use by a running member: stop the member, or take a snapshot with \"etcdctl \
          snapshot save\""
     )]
     SourceInUse { path: PathBuf },
-    /// The file is nothing that a cluster can be restored from.
+    /// The file is not in any known snapshot format.
     #[error("{path} is not an etcd or Quorate snapshot")]
     NoSnapshot { path: PathBuf },
-    /// The snapshot has no sum to compare it with: a bare copy, or one that was cut.
+    /// The snapshot has no checksum, because it is a plain copy of a store file or is truncated.
     #[error(
         "snapshot missing hash but --skip-hash-check=false: {path} has no checksum at its end. If \
          you copied the file from a data directory, pass --skip-hash-check. Otherwise the file is \
          truncated; use another snapshot"
     )]
     NoSum { path: PathBuf },
-    /// The snapshot is not what was saved.
+    /// The snapshot does not match its checksum.
     #[error("expected sha256 {expected}, got {found}: {path} is damaged; use another snapshot")]
     WrongSum { path: PathBuf, expected: String, found: String },
-    /// What the source is made of cannot be had.
+    /// The source's data is unavailable.
     #[error("{0}")]
     NoSource(String),
-    /// The source is not what it was when it was written.
+    /// The source is corrupt.
     #[error(
         "{file} is damaged at byte {offset}: {what}; use another snapshot, or the data directory \
          of another member"
@@ -155,7 +160,7 @@ pub struct MissingKeyspace {
 }
 
 impl MissingKeyspace {
-    /// For messages: `keyspace "a" (reason), keyspace "b" (reason)`.
+    /// Formats the keyspaces for a message: `keyspace "a" (reason), keyspace "b" (reason)`.
     pub fn list(missing: &[MissingKeyspace]) -> String {
         let one = |it: &MissingKeyspace| format!("keyspace {:?} ({})", it.name, it.reason);
         missing.iter().map(one).collect::<Vec<_>>().join(", ")
@@ -173,15 +178,17 @@ pub struct Timestamp {
 
 /// A state to restore from.
 pub trait RestoreSource {
-    /// Puts every group's keyspace into the store, ascending, group 1 first.
+    /// Writes every group's keyspace into `store`, and returns the keyspaces in ascending order,
+    /// starting with the root group.
     fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError>;
 
-    /// What the groups' keyspaces are called and may take, as far as the source knows.
+    /// Returns the names, quotas and limits of the keyspaces, as far as the source records them.
     fn listed(&self) -> Result<BTreeMap<GroupId, KeyspaceInfo>, RestoreError> {
         Ok(BTreeMap::new())
     }
 
-    /// The replica count of each placed keyspace, from 1 to `COPIES_MAX`. The others are on every member.
+    /// The replica count of each placed keyspace, from 1 to `COPIES_MAX`. The others are on every
+    /// member.
     fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
         Ok(BTreeMap::new())
     }
@@ -197,27 +204,28 @@ pub trait RestoreSource {
         None
     }
 
-    /// What the operator should know about the state, one sentence each.
+    /// Returns warnings for the operator about the source, one sentence each.
     fn warnings(&self) -> Result<Vec<String>, RestoreError> {
         Ok(Vec::new())
     }
 
-    /// Whether what was filled in is sound. Asked last, so that a source may look at it meanwhile; without
-    /// this word nothing counts as restored.
+    /// Verifies the source. It is called last, so that a source can verify itself while the store
+    /// is being filled. The restore fails unless this succeeds.
     fn confirm(&mut self) -> Result<(), RestoreError> {
         Ok(())
     }
 }
 
-/// What was restored.
+/// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     pub cluster: ClusterId,
-    /// Per group the revision it goes on from.
+    /// The revision from which each group continues.
     pub revisions: Vec<(GroupId, i64)>,
 }
 
-/// See the module's documentation.
+/// Creates the data directory of one member of a new cluster from `source`. An interrupted restore
+/// can be run again.
 pub fn restore(
     disk: &Arc<dyn Disk>,
     source: &mut dyn RestoreSource,
@@ -243,10 +251,10 @@ pub fn restore(
         clear(disk, &unfinished, &wal_path)?;
     }
     let built = build(disk, source, config, &unfinished, &wal_path);
-    // Where both are wrong, the source says why.
+    // If both fail, prefer the source's error, which explains the cause.
     let done = source.confirm().and(built);
     if done.is_err() {
-        // What cannot be cleared now, the next attempt clears; until then nothing starts on it.
+        // If this fails, the next attempt cleans up, and `boot` refuses the directory until then.
         let _ = clear(disk, &unfinished, &wal_path);
     }
     let revisions = done?;
@@ -266,7 +274,8 @@ fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
     wal == WalIdentity { cluster, node, incarnation }
 }
 
-/// Removes what an earlier attempt has left. Its mark goes last.
+/// Removes the files of an unfinished restore. The store goes last, because it marks the directory
+/// as unfinished.
 fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(), StorageError> {
     if !disk.exists(unfinished)? {
         return Ok(());
@@ -278,7 +287,7 @@ fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(),
     disk.sync_dir(unfinished.parent().expect("the store is in a directory"))
 }
 
-/// Steps 1 to 3.
+/// Creates the store and the WAL: steps 1 to 3 in the module documentation.
 fn build(
     disk: &Arc<dyn Disk>,
     source: &mut dyn RestoreSource,
@@ -289,20 +298,20 @@ fn build(
     let (cluster, node, incarnation) = (config.cluster, config.node, config.incarnation);
     let identity = StoreIdentity { cluster, node, incarnation };
     let store = Store::create(disk.clone(), unfinished, identity, config.store)?;
-    let birth = (BOOT_INDEX, BOOT_TERM);
+    let initial = (BOOT_INDEX, BOOT_TERM);
     let mut keyspaces = source.fill(&store)?;
     for keyspace in &mut keyspaces {
-        keyspace.rebase(birth.0, birth.1)?;
+        keyspace.rebase(initial.0, initial.1)?;
         if config.skip_revisions > 0 {
             keyspace.skip_revisions(config.skip_revisions)?;
         }
     }
     let (listed, replicas) = (source.listed()?, source.replicas()?);
-    found_store(&store, &mut keyspaces, birth, config.members.clone(), &listed, &replicas)?;
+    init_store(&store, &mut keyspaces, initial, config.members.clone(), &listed, &replicas)?;
     let revisions: Vec<_> = keyspaces.iter().map(|it| (it.group(), it.revision())).collect();
     drop((keyspaces, store));
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), wal_path, identity, config.wal)?;
-    found_logs(&mut wal, revisions.iter().map(|(group, _)| *group), birth)?;
+    init_wal(&mut wal, revisions.iter().map(|(group, _)| *group), initial)?;
     Ok(revisions)
 }

@@ -1,5 +1,5 @@
-//! The store of a stopped member, written anew without its holes (`quorateutl defrag`). A member that runs
-//! does it in steps, without stopping anybody (`multiraft::defragment`).
+//! Offline defragmentation (`quorateutl defrag`): rewrites a stopped member's store without its
+//! free pages. A running member defragments incrementally instead (`multiraft::defragment`).
 
 use super::boot::BootError;
 use crate::btree::{Store, StoreOptions};
@@ -7,8 +7,8 @@ use crate::io::{Disk, OpenMode};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Returns the file's length before and after. A crash leaves the old file, and one beside it that the next
-/// attempt removes.
+/// Rewrites the store file, and returns its size in bytes before and after. A crash leaves the old
+/// file intact, plus a temporary file that the next attempt removes.
 pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), BootError> {
     let path = data_dir.join("member/snap/db");
     if !disk.exists(&path)? {
@@ -28,7 +28,8 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
     for (group, kind) in old.trees() {
         trees.push(new.copy(&old.tree(group, kind))?);
     }
-    // Twice: whichever of the two checkpoints a store falls back to has everything.
+    // Checkpoint twice, so that the store has all the data even if it falls back to the older meta
+    // page.
     for _ in 0..2 {
         let views = trees.iter().map(|tree| (tree.group(), tree.kind(), tree.view())).collect();
         let done = new.begin_checkpoint(views, old.group_metas()).run()?;

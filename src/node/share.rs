@@ -1,11 +1,12 @@
-//! What one keyspace may take of a member, so that the others do not feel it.
+//! Per-keyspace rate and queue limits, which keep one keyspace from slowing down the others.
 //!
-//! Its `Limits` are held where a request comes in, before the log, by each member for its own clients. So
-//! rates and watchers count for each member, and keys and leases are passed by what is on its way, as a quota
-//! is. Who is faster than a rate waits; who would have to wait for long is refused. Where users count, nobody
-//! but they use a rate up. Apart from any limit,
-//! no further keyspace gets more than a quarter of the queues that all share, or more than `META_BYTES_MAX` for what
-//! etcd's quota does not count.
+//! Each member enforces a keyspace's `Limits` on its own clients, before proposing. So rate and
+//! watcher limits apply per member, and requests in flight can exceed the key and lease limits, as
+//! they can exceed a quota. A request above the rate is delayed, or refused if the delay would be
+//! long. With auth enabled, only authenticated requests consume the rate.
+//!
+//! Regardless of its limits, a named keyspace gets at most a quarter of each shared queue, and at
+//! most `META_BYTES_MAX` for data that etcd's quota does not count.
 
 use super::handle::NodeHandle;
 use super::shared::lock;
@@ -25,30 +26,33 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// A rate that is not used is saved up for so long.
+/// Burst allowance: unused rate accumulates for at most this long.
 const BURST: Duration = Duration::from_millis(100);
-/// A request that would have to wait longer is refused.
+/// Maximum delay for a rate-limited request. Beyond it, the request is refused.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a write waits for the keyspace's earlier writes to finish. That is back-pressure, not a rate limit.
+/// How long a write waits for the keyspace's earlier writes to finish. That is back-pressure, not a
+/// rate limit.
 const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
-const PARTS: usize = 4;
-pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / PARTS;
-const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / PARTS;
+const SHARE_DIVISOR: usize = 4;
+pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / SHARE_DIVISOR;
+const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / SHARE_DIVISOR;
 
-/// Users, roles and alarms: some thousand. Every member has them in its memory as well.
+/// Maximum size of a keyspace's users, roles and alarms, enough for several thousand. Every member
+/// also keeps them in memory.
 const META_BYTES_MAX: u64 = 1 << 20;
 
-/// Of a further keyspace. The default one has what the member has.
+/// The rate limiters and queue permits of a named keyspace. The default keyspace has only the
+/// member-wide limits.
 #[derive(Debug)]
 pub struct Share {
     rates: Mutex<Rates>,
-    /// For requests that wait for the core.
-    pub(super) asking: Semaphore,
-    /// For the bytes of those that write.
-    writing: Semaphore,
-    /// For long reads that are under way, and for those that wait to be.
-    pub(super) reading: Arc<Semaphore>,
-    pub(super) to_read: Arc<Semaphore>,
+    /// Permits for requests that are waiting for the core.
+    pub(super) request_permits: Semaphore,
+    /// Permits for the bytes of writes in flight.
+    write_permits: Semaphore,
+    /// Permits for running long reads. `read_queue_permits` has the permits for waiting ones.
+    pub(super) read_permits: Arc<Semaphore>,
+    pub(super) read_queue_permits: Arc<Semaphore>,
     refused: AtomicU64,
 }
 
@@ -56,10 +60,10 @@ impl Share {
     pub(super) fn new(refused: u64) -> Share {
         Share {
             rates: Mutex::default(),
-            asking: Semaphore::new(PENDING_PROPOSALS_MAX / PARTS),
-            writing: Semaphore::new(WRITING_BYTES_MAX),
-            reading: Arc::new(Semaphore::new(LONG_READS_MAX / PARTS)),
-            to_read: Arc::new(Semaphore::new(WAITING_READS_MAX)),
+            request_permits: Semaphore::new(PENDING_PROPOSALS_MAX / SHARE_DIVISOR),
+            write_permits: Semaphore::new(WRITING_BYTES_MAX),
+            read_permits: Arc::new(Semaphore::new(LONG_READS_MAX / SHARE_DIVISOR)),
+            read_queue_permits: Arc::new(Semaphore::new(WAITING_READS_MAX)),
             refused: AtomicU64::new(refused),
         }
     }
@@ -68,13 +72,13 @@ impl Share {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Whether nobody would have to wait for what was taken.
-    pub(super) fn is_paid(&self, now: Mono) -> bool {
+    /// Returns whether both token buckets are out of debt, so that a new request would not wait.
+    pub(super) fn has_no_debt(&self, now: Mono) -> bool {
         let rates = lock(&self.rates);
-        rates.requests.paid.max(rates.bytes.paid) <= now
+        rates.requests.paid_until.max(rates.bytes.paid_until) <= now
     }
 
-    /// What was taken under other limits is forgiven.
+    /// Sets the limits. A change resets the token buckets.
     pub(super) fn set_limits(&self, limits: &Limits) {
         let mut rates = lock(&self.rates);
         if rates.limits != *limits {
@@ -100,21 +104,23 @@ impl Share {
 #[derive(Debug, Default)]
 struct Rates {
     limits: Limits,
-    requests: Pace,
-    bytes: Pace,
+    requests: TokenBucket,
+    bytes: TokenBucket,
 }
 
 impl Rates {
-    /// When one more request may begin; `None` if that is too far away.
+    /// Charges one request and returns when it may start, or `None` if the wait would exceed
+    /// `WAIT_MAX`.
     fn request(&mut self, now: Mono) -> Option<Mono> {
-        let at = self.requests.paid.max(self.bytes.paid);
+        let at = self.requests.paid_until.max(self.bytes.paid_until);
         let rate = self.limits.of(Limit::RequestsPerSecond);
         (at <= now + WAIT_MAX).then(|| self.requests.take(now, 1, rate).max(at))
     }
 
-    /// The same for the bytes of a write.
+    /// Charges the bytes of a write and returns when it may start, or `None` if the wait would
+    /// exceed `WAIT_MAX`.
     fn write(&mut self, now: Mono, bytes: u64) -> Option<Mono> {
-        (self.bytes.paid <= now + WAIT_MAX).then(|| self.bytes(now, bytes))
+        (self.bytes.paid_until <= now + WAIT_MAX).then(|| self.bytes(now, bytes))
     }
 
     fn bytes(&mut self, now: Mono, bytes: u64) -> Mono {
@@ -122,18 +128,19 @@ impl Rates {
     }
 }
 
-/// A token bucket, as the moment at which all that was taken is paid for.
+/// A token bucket, represented as the time at which all tokens taken so far are paid off.
 #[derive(Debug, Default)]
-struct Pace {
-    paid: Mono,
+struct TokenBucket {
+    paid_until: Mono,
 }
 
-impl Pace {
-    /// Says from when on `amount` may be used: when those before it have paid.
+impl TokenBucket {
+    /// Takes `amount` tokens, and returns when they may be used, which is when all earlier tokens
+    /// are paid off.
     fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
         let Some(per_second) = per_second else { return now };
-        let from = self.paid.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
-        self.paid = Mono(from.saturating_add(amount.saturating_mul(1_000_000_000) / per_second));
+        let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
+        self.paid_until = Mono(from.saturating_add(amount.saturating_mul(1_000_000_000) / per_second));
         Mono(from)
     }
 }
@@ -151,15 +158,17 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Counts bytes against the keyspace's rate, and says until when they have to wait, if they have to.
+    /// Charges `bytes` to the keyspace's rate limit. Returns the time until which the caller must
+    /// wait, if it must.
     pub fn pace_bytes(&self, bytes: u64) -> Option<Mono> {
         let share = self.share()?;
         let now = self.now();
         Some(lock(&share.rates).bytes(now, bytes)).filter(|at| *at > now)
     }
 
-    /// Refuses a key, a lease or a user too many, and waits until the command's bytes may set out.
-    pub(super) async fn take_share<'a>(
+    /// Enforces the key, lease and metadata limits on a command, then waits for the byte rate limit
+    /// and for write permits.
+    pub(super) async fn admit_command<'a>(
         &self,
         share: &'a Share,
         has_caller: bool,
@@ -167,7 +176,8 @@ impl NodeHandle {
     ) -> Result<SemaphorePermit<'a>, ApiError> {
         let is_write =
             matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
-        // Apply would say the same, at the cost of the keyspace's users or of its neighbours.
+        // Apply would return the same error, but only after the write had used up this keyspace's
+        // rate and shared resources.
         if is_write && !has_caller && self.auth_enabled() && share.is_limited() {
             return Err(ApiError::UserEmpty);
         }
@@ -185,7 +195,8 @@ impl NodeHandle {
             }
         }
         let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
-        // What adds no key goes through the log all the same.
+        // Charge commands that add no keys by their encoded size, because they still go through the
+        // Raft log.
         let is_paced = limits.of(Limit::BytesPerSecond).is_some();
         if adds_meta || is_paced && matches!(command, Command::Txn(_) | Command::DeleteRange(_)) {
             let mut encoded = BytesMut::new();
@@ -199,13 +210,14 @@ impl NodeHandle {
                 self.sleep_until(at).await;
             }
         }
-        // Few of those are on their way at once: none is in the view that the next is held against.
-        let bytes = if adds_meta { WRITING_BYTES_MAX / PARTS } else { cost as usize };
+        // Allow only a few metadata commands in flight, because the size check below does not see
+        // them.
+        let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
         let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
-        let permit = match share.writing.try_acquire_many(bytes) {
+        let permit = match share.write_permits.try_acquire_many(bytes) {
             Ok(permit) => permit,
             Err(_) => {
-                let (clock, permit) = (&*self.shared.io.clock, share.writing.acquire_many(bytes));
+                let (clock, permit) = (&*self.shared.io.clock, share.write_permits.acquire_many(bytes));
                 let permit = until(clock, self.now() + WRITING_WAIT_MAX, permit).await;
                 permit.and_then(Result::ok).ok_or_else(too_many)?
             }
@@ -216,7 +228,7 @@ impl NodeHandle {
         Ok(permit)
     }
 
-    /// Refuses a watcher too many.
+    /// Fails if the keyspace has reached its watcher limit on this member.
     pub fn check_watchers(&self) -> Result<(), ApiError> {
         let watchers = || lock(&self.slot.watches).limited_watcher_count() as u64;
         let full = self.share().filter(|share| share.is_reached(Limit::Watchers, watchers));

@@ -1,10 +1,10 @@
-//! What the loops of a member and its clients' tasks share: queues, published state, waiters.
+//! State shared between a member's background tasks and its client tasks.
 //!
-//! Everything here is either a queue drained by one loop or a small value published by one loop
-//! and read by many; every lock is held for a few instructions. Nothing here decides anything.
+//! Each item is either a queue that one task drains, or a small value that one task publishes and
+//! many read. Locks are held only briefly. This module makes no decisions.
 
 use super::action::{Action, Answer, Token};
-use super::bell::{AnswerSender, Bell, Ring, Woken};
+use super::bell::{AnswerSender, WakeQueue, Wakeup, WakeBatch};
 use super::handle::RequestLimits;
 use super::lanes::Lanes;
 use super::lanes::state::StateJob;
@@ -25,19 +25,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-/// A lock whose data is never half-changed: a panic elsewhere does not matter here.
+/// Locks the mutex and ignores poisoning. Use it only for data that a panic cannot leave
+/// inconsistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How many locks the waiters are spread over: answering a batch and registering new requests
-/// then rarely meet.
+/// Number of lock shards for the waiters, so that answering a batch rarely contends with
+/// registering new requests.
 const WAITER_SHARDS: usize = 16;
 
-/// With the bell of its thread.
-type Waiter = (AnswerSender, Option<Arc<Bell>>);
+/// A request's response channel, and the wake-up queue of the thread that serves the request.
+type Waiter = (AnswerSender, Option<Arc<WakeQueue>>);
 
-/// Requests that wait for an answer, by token.
+/// The requests that are waiting for a response, by token.
 pub struct Waiters {
     shards: [Mutex<Map<u64, Waiter>>; WAITER_SHARDS],
     next: AtomicU64,
@@ -58,22 +59,25 @@ impl Waiters {
     fn shard(&self, token: Token) -> &Mutex<Map<u64, Waiter>> {
         &self.shards[token.0 as usize % WAITER_SHARDS]
     }
+    /// Registers a new request, and returns its token and the receiver for its response.
     pub fn register(
         &self,
-        bell: Option<Arc<Bell>>,
+        wake_queue: Option<Arc<WakeQueue>>,
     ) -> (Token, oneshot::Receiver<Result<Answer, ApiError>>) {
         let token = Token(self.next.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = oneshot::channel();
-        lock(self.shard(token)).insert(token.0, (sender, bell));
+        lock(self.shard(token)).insert(token.0, (sender, wake_queue));
         self.count.fetch_add(1, Ordering::Relaxed);
         (token, receiver)
     }
-    /// Unless nobody waits (any more): answered already, or gone.
-    pub fn answer(&self, token: Token, answer: Result<Answer, ApiError>, woken: &mut Woken) {
-        if let Some((sender, bell)) = self.remove(token) {
-            woken.add(bell.as_ref(), Ring::Answer(sender, answer));
+    /// Adds the response to `woken` for delivery. Does nothing if the request was already answered
+    /// or cancelled.
+    pub fn answer(&self, token: Token, answer: Result<Answer, ApiError>, woken: &mut WakeBatch) {
+        if let Some((sender, wake_queue)) = self.remove(token) {
+            woken.add(wake_queue.as_ref(), Wakeup::Answer(sender, answer));
         }
     }
+    /// Removes and returns the waiter for `token`, if it is still registered.
     pub fn remove(&self, token: Token) -> Option<Waiter> {
         let sender = lock(self.shard(token)).remove(&token.0);
         if sender.is_some() {
@@ -81,10 +85,11 @@ impl Waiters {
         }
         sender
     }
+    /// Returns the number of waiting requests.
     pub fn waiting(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
-    /// Ends every wait: the member stops.
+    /// Fails every waiting request with `error`. Called when the member stops.
     pub fn fail_all(&self, error: &ApiError) {
         for shard in &self.shards {
             let senders: Vec<AnswerSender> =
@@ -97,34 +102,34 @@ impl Waiters {
     }
 }
 
-/// Why a member's loops have ended.
+/// The reason why a member's tasks have exited.
 #[derive(Debug)]
 pub enum Ended {
-    /// It was asked to.
+    /// A graceful shutdown was requested.
     Asked,
-    /// The cluster has removed it.
+    /// The cluster has removed this member.
     Removed,
-    /// The cluster knows this member id with another data directory.
+    /// The cluster has a different data directory registered for this member's ID.
     IncarnationRefused,
-    /// The data directory is an older copy of this member's: its log ends at `last`, but it had
+    /// The data directory is an outdated copy: its Raft log ends at `last`, but this member had
     /// acknowledged `acked`.
     OlderCopy { acked: LogIndex, last: LogIndex },
-    /// The disk or a file failed. Nothing is retried.
+    /// A disk operation failed or a file is damaged. Such failures are never retried.
     Storage(StorageError),
 }
 
-/// Looks on while a member works. It must not block.
+/// A hook that observes a running member. Its methods must not block.
 pub trait Observer: Send + Sync {
-    /// Committed entries, before anything comes of them: no client has an answer yet, and no
-    /// reader sees them.
+    /// Called with committed entries just before they are applied, so before any client or reader
+    /// can see their results.
     fn applying(&self, group: GroupId, entries: &[Entry]);
 }
 
-/// Long computations at once: passwords are slow to compare on purpose, and whoever sends many
-/// should not take the processors from everybody else.
+/// Maximum number of concurrent CPU-heavy computations. Password checks are slow by design, and a
+/// flood of them must not starve other requests.
 const COMPUTING_MAX: usize = 4;
 
-/// See the module's documentation.
+/// The queues, published state and waiters that a member's tasks share with its client tasks.
 pub struct Shared {
     pub io: Io,
     pub cluster: ClusterId,
@@ -136,36 +141,39 @@ pub struct Shared {
     pub waiters: Waiters,
     pub(super) slots: Slots,
     pub(super) readiness: Readiness,
-    /// How often watchers that asked for it are told of progress.
+    /// Interval between progress notifications for watchers that requested them.
     pub progress_interval_ms: u64,
     pub(super) watch_bytes_max: usize,
-    /// See `CheckpointPolicy::fold_ms`.
+    /// Idle time after which a keyspace is evicted; a copy of `CheckpointPolicy::fold_ms`.
     pub fold_ms: u64,
     pub root: Mutex<Arc<RootState>>,
     pub pressure: Mutex<Pressure>,
     pub lanes: Lanes,
-    /// There are watchers or kept answers again: the task that looks after them may sleep.
+    /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
+    /// pinned responses.
     pub upkeep: Notify,
-    /// The groups that have watch streams, or had them at the last look.
+    /// The groups that have watch streams, or had them at the last maintenance pass.
     pub watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>,
-    /// Bounds how many long computations run at once (`NodeHandle::compute`).
+    /// Limits the number of concurrent CPU-heavy computations (`NodeHandle::compute`).
     pub computing: Semaphore,
     pub metrics: Metrics,
     pub telling: Teller,
-    /// Set once peers are listened for.
+    /// The peer connections; set once the member listens for peers.
     pub streams: OnceLock<Arc<Streams>>,
-    /// The configured election timeout; set when the loops start.
+    /// The configured election timeout; set when the tasks start.
     pub election_ms: AtomicU64,
-    /// How often the core has turned: it does so at least with every tick, unless it hangs.
+    /// Number of iterations of the core's loop. It grows at least once per tick unless the core is
+    /// stuck.
     pub turns: AtomicU64,
     pub observer: Option<Arc<dyn Observer>>,
-    /// Set once: why the member ends. The first reason wins.
+    /// The reason why the member is stopping. The first reason wins.
     ended: Mutex<Option<Ended>>,
     stopping: AtomicBool,
     on_stop: Notify,
 }
 
 impl Shared {
+    /// Creates the shared state of a member whose tasks have not started yet.
     #[expect(clippy::too_many_arguments, reason = "built in one place, field by field")]
     pub fn new(
         io: Io,
@@ -210,32 +218,35 @@ impl Shared {
         }
     }
 
-    /// Ends the member: every loop and stream sees it at its next turn.
+    /// Stops the member: fails all waiting requests and signals every task and watch stream to
+    /// exit.
     pub fn end(&self, why: Ended) {
         lock(&self.ended).get_or_insert(why);
         self.stopping.store(true, Ordering::Release);
         self.on_stop.notify_waiters();
         self.waiters.fail_all(&ApiError::Stopped);
-        // Streams look at `is_stopping` when they are woken.
+        // Watch streams check `is_stopping` when they are woken.
         for slot in self.slots() {
             lock(&slot.watches).wake_all();
         }
     }
 
+    /// Returns whether the member has begun to stop.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
+    /// Resolves when the member begins to stop.
     pub async fn stopping(&self) {
         loop {
             let notified = self.on_stop.notified();
-            // Created before the check, so that no end falls between the two.
+            // `notified` is created before the check, so that a stop in between is not missed.
             if self.is_stopping() {
                 return;
             }
             notified.await;
         }
     }
-    /// Why it ended, once.
+    /// Takes the reason why the member stopped. Later calls return `None`.
     pub fn take_end(&self) -> Option<Ended> {
         lock(&self.ended).take()
     }

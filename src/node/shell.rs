@@ -1,29 +1,29 @@
-//! The loops around a member's synchronous core: three tasks with threads of their own, and the
-//! peers' streams.
+//! The async runtime of a member: the tasks that drive the synchronous core and its workers, each
+//! on a thread of its own.
 //!
 //! ```text
 //!  clients ─► core mailbox ─► core task: handle, end_turn ─► frames to peers
-//!                                │ WAL batch: write, fdatasync, here
+//!                                │ WAL batch: write and fdatasync on this thread
 //!                                ▼ apply jobs
-//!                             state task: apply, publish the view, feed watchers, answer
-//!                                │ frozen trees            ▲ what is durable
+//!                             apply task: apply, publish the view, feed watchers, respond
+//!                                │ frozen trees            ▲ checkpoint is durable
 //!                                ▼                         │
 //!                             store task: checkpoint steps, snapshot chunks in and out
 //! ```
 //!
-//! The core task waits for its own fdatasync on purpose: the next batch forms in the mailbox
-//! meanwhile, so that batching comes from the disk's own latency, a batch costs no wake-up of
-//! another thread, and a member whose disk stalls stops sending heartbeats and loses leadership
-//! instead of holding it with nothing to show. Messages for followers leave before the write.
+//! The core task waits for its own fdatasync on purpose. The next batch accumulates in the mailbox
+//! meanwhile, so the disk's latency provides the batching, and a batch needs no wake-up of another
+//! thread. Also, a leader whose disk stalls stops sending heartbeats and is replaced. Messages to
+//! followers are sent before the write.
 //!
-//! An error of the disk ends the member: nothing is retried, nobody gets an answer that may not
-//! hold. What is decided here is only *when* something runs, never *what* it does: that is in
-//! `core` and `lanes`, which the simulator drives without this file.
+//! A disk error stops the member: nothing is retried, and no client gets a response that might be
+//! wrong. This module decides only *when* a step runs. What the step does is in `core` and `lanes`,
+//! which the simulator can drive without this module.
 
 mod tell;
 
 use super::action::{Action, StopReason};
-use super::bell::Woken;
+use super::bell::WakeBatch;
 use super::clean_shutdown::{Marker, Position};
 use super::core::Core;
 use super::effect::{Effect, publish};
@@ -45,21 +45,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Steps of the log's upkeep between two heartbeats; each is about a megabyte and a sync.
-const TIDY_STEPS_PER_TICK: usize = 4;
-/// A log that is so busy looks after itself with its batches, and soon has old segments to use again.
+/// Maximum number of WAL maintenance steps per tick. Each writes about a megabyte and syncs.
+const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
+/// WAL write rate at which maintenance is skipped. Such a busy WAL extends itself with its batches,
+/// and soon has old segments to reuse.
 const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
-/// The log's syncs wait for whatever the store has given the same disk. So a checkpoint that nobody waits for syncs
-/// short pieces, and after each leaves the disk alone for so many times as long as it took.
-const REST_BY_WORK: u32 = 3;
-/// After so long it goes on at full speed.
-const GENTLE_MAX: Duration = Duration::from_secs(5);
-/// How often the lane of the store looks for states that nobody fetches any more.
+/// WAL syncs queue behind the store's writes to the same disk. So a checkpoint that is not urgent
+/// syncs in small chunks, and after each one pauses for this multiple of the time that the chunk
+/// took.
+const PAUSE_PER_WORK: u32 = 3;
+/// Time after which a paced checkpoint continues at full speed.
+const PACING_MAX: Duration = Duration::from_secs(5);
+/// How often the store worker checks for pinned snapshots that are no longer being fetched.
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
-/// How often watchers are looked at that need no event: progress, catching up.
+/// How often watchers are checked for progress notifications and for catching up.
 const WATCH_UPKEEP: Duration = Duration::from_millis(100);
 
-/// Each group's last log index, as the core's task leaves it when it ends.
+/// Each group's last log index, recorded by the core task when it exits.
 type LogEnds = Arc<Mutex<Vec<(GroupId, LogIndex)>>>;
 
 /// The tasks of a running member.
@@ -70,17 +72,18 @@ pub struct Running {
     log_ends: LogEnds,
     /// Set by `start::open`, which knows the data directory.
     pub(super) marker: Option<Marker>,
-    /// The data directory is this process's until every task has ended.
+    /// Keeps the data directory locked while the tasks run.
     _lock: Box<dyn DiskLock>,
 }
 
 impl Running {
-    /// Hands leadership over, writes a last checkpoint and ends every task.
+    /// Starts a graceful shutdown: transfers leadership, writes a final checkpoint and stops every
+    /// task.
     pub fn stop(&self) {
         self.handle.shared.core.send(Action::Stop);
     }
 
-    /// Waits until every task has ended; why they did.
+    /// Waits until every task has exited, and returns the reason.
     pub async fn ended(&self) -> Ended {
         for task in &self.tasks {
             task.finished().await;
@@ -89,12 +92,14 @@ impl Running {
         self.why()
     }
 
-    /// Why the member ends or has ended; `Asked` if nothing else is known. Told once.
+    /// Takes the reason why the member is stopping. Returns `Asked` if there is none, or it was
+    /// already taken.
     pub fn why(&self) -> Ended {
         self.handle.shared.take_end().unwrap_or(Ended::Asked)
     }
 
-    /// Where the replicas that had caught up stand, once every task has ended.
+    /// Returns the positions of the replicas that had caught up. Call it only after every task has
+    /// exited.
     pub(super) fn final_positions(&self) -> Vec<Position> {
         let position = |&(group, last): &(GroupId, LogIndex)| {
             let applied = self.handle.figures(group)?.applied;
@@ -104,20 +109,20 @@ impl Running {
     }
 }
 
-/// Starts the tasks around a member that `boot` has opened.
+/// Spawns the tasks of a member that `boot` has opened.
 pub fn start(shared: Arc<Shared>, member: Engine, streams: Arc<Streams>) -> Running {
     let Engine { core, log, state, store, lock } = member;
     shared.election_ms.store(core.config().election_ms(), Ordering::Relaxed);
-    let ways = Ways {
+    let router = Router {
         shared: shared.clone(),
         streams: streams.clone(),
         store: Arc::default(),
         is_save_urgent: Arc::default(),
     };
     let log_ends = LogEnds::default();
-    let core = CoreTask { ways: ways.clone(), core, log, log_ends: log_ends.clone() };
-    let state = StateTask { ways: ways.clone(), lane: state };
-    let store = StoreTask { ways, lane: store };
+    let core = CoreTask { router: router.clone(), core, log, log_ends: log_ends.clone() };
+    let state = ApplyTask { router: router.clone(), lane: state };
+    let store = StoreTask { router, lane: store };
     let tasks = &shared.io.tasks;
     let tasks = vec![
         tasks.spawn("core", TaskKind::Dedicated, Box::pin(core.run())),
@@ -134,35 +139,36 @@ fn now_ms(clock: &dyn Clock) -> u64 {
     clock.now().0 / 1_000_000
 }
 
-/// The ways from each of the tasks to the others and to the outside.
+/// Routes each task's effects to the other tasks, the peers and the clients.
 #[derive(Clone)]
-struct Ways {
+struct Router {
     shared: Arc<Shared>,
     streams: Arc<Streams>,
     store: Arc<Mailbox<StoreJob>>,
     is_save_urgent: Arc<AtomicBool>,
 }
 
-impl Ways {
-    fn act_on_all(&self, effects: Vec<Effect>) {
-        let mut answered = Woken::default();
-        effects.into_iter().for_each(|effect| self.act(effect, &mut answered));
+impl Router {
+    fn execute_all(&self, effects: Vec<Effect>) {
+        let mut answered = WakeBatch::default();
+        effects.into_iter().for_each(|effect| self.execute(effect, &mut answered));
         answered.wake();
     }
 
-    /// Whoever is `answered` is woken by the caller, together with the others.
-    fn act(&self, effect: Effect, answered: &mut Woken) {
+    /// Executes one effect. Responses are added to `answered`, which the caller delivers as one
+    /// batch.
+    fn execute(&self, effect: Effect, answered: &mut WakeBatch) {
         let shared = &self.shared;
         match effect {
             Effect::Core(action) => shared.core.send(action),
             Effect::State(job) => shared.state.send(job),
             Effect::Store(job) => self.store.send(job),
             Effect::Log(_) | Effect::Roles { .. } => {
-                unreachable!("the core's task has these itself")
+                unreachable!("the core task handles these effects itself")
             }
             Effect::Send { to, message } => self.streams.send(to, message),
             Effect::SendPiece { to, message } => {
-                self.piece_sent(to, &message);
+                self.record_chunk_sent(to, &message);
                 self.streams.send_bulk(to, message);
             }
             Effect::Answer { token, answer } => shared.waiters.answer(token, answer, answered),
@@ -171,7 +177,7 @@ impl Ways {
                 shared.follow(root);
             }
             Effect::Refuse(peer, refusal) => self.streams.refuse(peer, refusal),
-            Effect::Publish(batch) => self.act_on_all(publish(batch)),
+            Effect::Publish(batch) => self.execute_all(publish(batch)),
             Effect::View { group, applied, view } => shared.show(group, applied, view),
             Effect::Pressure(pressure) => *lock(&shared.pressure) = pressure,
             Effect::Tokens { group, applied: _, changes } => {
@@ -195,7 +201,7 @@ impl Ways {
                     woken.wake();
                 }
             }
-            Effect::Tell(told) => self.tell(told),
+            Effect::Tell(event) => self.report_event(event),
             Effect::Stop(reason) => shared.end(match reason {
                 StopReason::Asked => Ended::Asked,
                 StopReason::Removed => Ended::Removed,
@@ -206,9 +212,9 @@ impl Ways {
     }
 }
 
-/// The core, and the log that it waits for.
+/// The task that drives the core and writes the WAL.
 struct CoreTask {
-    ways: Ways,
+    router: Router,
     core: Core,
     log: LogLane,
     log_ends: LogEnds,
@@ -218,21 +224,22 @@ impl CoreTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
             tracing::error!(error = %error, "WAL operation failed; stopping the member");
-            self.ways.shared.end(Ended::Storage(error));
+            self.router.shared.end(Ended::Storage(error));
         }
-        self.ways.shared.state.send(StateJob::Stop);
+        self.router.shared.state.send(StateJob::Stop);
         let end = |group| Some((group, self.core.logged(group)?.1));
         *lock(&self.log_ends) = self.core.group_ids().filter_map(end).collect();
     }
 
     async fn turns(&mut self) -> Result<(), StorageError> {
-        let shared = self.ways.shared.clone();
+        let shared = self.router.shared.clone();
         let clock = &shared.io.clock;
         let tick = Duration::from_millis(self.core.config().tick_ms);
         let mut next_tick = clock.now();
         let mut inbox = Vec::new();
         let mut appended = 0;
-        // The log has told the core something that it has yet to act on.
+        // Set after an iteration with effects, because WAL results may have given the core more to
+        // do.
         let mut is_busy = false;
         while !shared.is_stopping() {
             if !is_busy && shared.core.is_empty() {
@@ -242,8 +249,8 @@ impl CoreTask {
                 }
             }
             let now = clock.now();
-            // Time first, and with every turn, however much there is to do: heartbeats are due. Leases
-            // and requests are timed from here as well.
+            // Handle the clock before the queue in every iteration, so that heartbeats go out even
+            // under load. Leases and requests are timed from this value too.
             self.core.at(now.0 / 1_000_000);
             let is_tick = now >= next_tick;
             if is_tick {
@@ -253,7 +260,7 @@ impl CoreTask {
                     shared.telling.heartbeat_late(tick, tick + late);
                 }
                 self.core.handle(Action::Tick { now_ms: now.0 / 1_000_000 });
-                // Ticks missed while the disk was slow are not made up for.
+                // Ticks that were missed while the disk was slow are skipped.
                 next_tick = now + tick;
             }
             shared.core.take(&mut inbox);
@@ -261,23 +268,23 @@ impl CoreTask {
                 self.core.handle(action);
             }
             is_busy = false;
-            let mut answered = Woken::default();
+            let mut answered = WakeBatch::default();
             for effect in self.core.end_turn() {
                 match effect {
                     Effect::Log(job) => self.log.add(job),
-                    Effect::Roles { roles, stepped } => self.show_roles(&roles, &stepped),
+                    Effect::Roles { roles, stepped } => self.publish_roles(&roles, &stepped),
                     effect => {
                         if let Effect::Stop(_) = &effect {
                             answered.wake();
-                            self.write_log()?;
+                            self.run_wal_jobs()?;
                         }
-                        self.ways.act(effect, &mut answered);
+                        self.router.execute(effect, &mut answered);
                     }
                 }
                 is_busy = true;
             }
             answered.wake();
-            self.write_log()?;
+            self.run_wal_jobs()?;
             shared.turns.fetch_add(1, Ordering::Relaxed);
             if is_tick {
                 shared
@@ -285,20 +292,20 @@ impl CoreTask {
                     .awake_groups
                     .store(self.core.awake_groups() as u64, Ordering::Relaxed);
                 let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
-                self.tidy_log(appended - before)?;
+                self.maintain_wal(appended - before)?;
             }
         }
         Ok(())
     }
 
-    /// Does what waits for the log, and tells the core.
-    fn write_log(&mut self) -> Result<(), StorageError> {
-        let Shared { io, metrics, telling, .. } = &*self.ways.shared;
+    /// Runs the pending WAL jobs and passes their results to the core.
+    fn run_wal_jobs(&mut self) -> Result<(), StorageError> {
+        let Shared { io, metrics, telling, .. } = &*self.router.shared;
         while let Some(job) = self.log.next() {
             let (is_write, is_sync) =
                 (matches!(job, LogJob::Write(_)), matches!(job, LogJob::Sync(_)));
             let (began, before) = (io.clock.now(), self.log.wal.appended_bytes());
-            let told = self.log.step()?;
+            let result = self.log.step()?;
             let took = io.clock.now() - began;
             if is_write {
                 metrics.wal_write.observe(took);
@@ -308,26 +315,27 @@ impl CoreTask {
                 metrics.wal_fsync.observe(took);
                 telling.synced(took);
             }
-            if let Some(action) = told {
+            if let Some(action) = result {
                 self.core.handle(action);
             }
         }
         Ok(())
     }
 
-    /// The log's upkeep, a few steps of it while nothing else waits. Without a leader nobody writes, and
-    /// an election should not wait for it. `bytes` were appended since the last time.
-    fn tidy_log(&mut self, bytes: u64) -> Result<(), StorageError> {
+    /// Runs a few steps of WAL maintenance while the core's queue is empty. `bytes` is the amount
+    /// appended since the last call. Does nothing without a leader, because there are no writes
+    /// then and maintenance would delay the election.
+    fn maintain_wal(&mut self, bytes: u64) -> Result<(), StorageError> {
         if self.core.soft(GroupId::ROOT).is_some_and(|soft| soft.leader.is_none()) {
             return Ok(());
         }
         let steps = match bytes {
-            0 => TIDY_STEPS_PER_TICK,
+            0 => WAL_UPKEEP_STEPS_PER_TICK,
             1..BUSY_BYTES_PER_TICK => 1,
             _ => 0,
         };
         for _ in 0..steps {
-            if !self.log.needs_upkeep() || !self.ways.shared.core.is_empty() {
+            if !self.log.needs_upkeep() || !self.router.shared.core.is_empty() {
                 break;
             }
             if let Tidied::NoRoom(error) = self.log.tidy()? {
@@ -337,9 +345,9 @@ impl CoreTask {
         Ok(())
     }
 
-    /// Makes roles, terms and indexes visible to clients' tasks.
-    fn show_roles(&self, roles: &[SoftState], stepped: &BTreeMap<GroupId, Stepped>) {
-        let shared = &self.ways.shared;
+    /// Publishes leaders, terms and commit indexes to the client tasks.
+    fn publish_roles(&self, roles: &[SoftState], stepped: &BTreeMap<GroupId, Stepped>) {
+        let shared = &self.router.shared;
         shared.tell_standings(roles.iter().map(|soft| (soft.group, soft)), |shown, soft| {
             let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
             if before != soft.leader.0 {
@@ -349,29 +357,29 @@ impl CoreTask {
         });
         shared.tell_standings(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // Written before the state's task can make a change of configuration visible.
+            // This must be stored before the apply task can make a configuration change visible.
             let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
             shown.alone.store(is_alone, Ordering::Release);
         });
     }
 }
 
-struct StateTask {
-    ways: Ways,
+struct ApplyTask {
+    router: Router,
     lane: StateLane,
 }
 
-impl StateTask {
+impl ApplyTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
             tracing::error!(error = %error, "store operation failed; stopping the member");
-            self.ways.shared.end(Ended::Storage(error));
+            self.router.shared.end(Ended::Storage(error));
         }
-        self.ways.store.send(StoreJob::Stop);
+        self.router.store.send(StoreJob::Stop);
     }
 
     async fn turns(&mut self) -> Result<(), StorageError> {
-        let shared = self.ways.shared.clone();
+        let shared = self.router.shared.clone();
         let clock = &shared.io.clock;
         let mut inbox = Vec::new();
         while !self.lane.is_over() {
@@ -382,7 +390,7 @@ impl StateTask {
                 let idle_at = crate::io::Mono(self.lane.wake_at_ms() * 1_000_000);
                 biased_select! {
                     () = shared.state.filled() => {},
-                    // Who is stopping only waits for its last checkpoint.
+                    // A stopping member needs no timer: it only waits for its final checkpoint.
                     () = clock.sleep_until(idle_at), if !shared.is_stopping() => {},
                 }
             }
@@ -404,8 +412,8 @@ impl StateTask {
                 shared.metrics.applied(batch, clock.now() - began);
             }
             shared.metrics.set_file_behind_since(self.lane.behind_since_ms());
-            self.ways.is_save_urgent.store(self.lane.is_save_urgent(), Ordering::Relaxed);
-            self.ways.act_on_all(effects);
+            self.router.is_save_urgent.store(self.lane.is_save_urgent(), Ordering::Relaxed);
+            self.router.execute_all(effects);
             if let Some(job) = self.lane.newest()
                 && shared.telling.applied(job, clock.now() - began)
             {
@@ -417,7 +425,7 @@ impl StateTask {
 }
 
 struct StoreTask {
-    ways: Ways,
+    router: Router,
     lane: StoreLane,
 }
 
@@ -425,48 +433,48 @@ impl StoreTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
             tracing::error!(error = %error, "store operation failed; stopping the member");
-            self.ways.shared.end(Ended::Storage(error));
-            // Otherwise the state's task would wait for the end of a checkpoint that has none.
-            self.ways.shared.state.send(StateJob::Abandon);
+            self.router.shared.end(Ended::Storage(error));
+            // Otherwise the apply task would wait forever for the failed checkpoint.
+            self.router.shared.state.send(StateJob::Abandon);
         }
     }
 
     async fn turns(&mut self) -> Result<(), StorageError> {
-        let clock = self.ways.shared.io.clock.clone();
+        let clock = self.router.shared.io.clock.clone();
         let mut inbox = Vec::new();
-        // Of the checkpoint: when it began, and what its present piece has taken.
-        let (mut began, mut piece) = (None, Duration::ZERO);
+        // When the running checkpoint began, and the time spent on its current chunk.
+        let (mut began, mut chunk_time) = (None, Duration::ZERO);
         while !self.lane.is_over() {
-            if self.ways.store.is_empty() && self.lane.next().is_none() {
+            if self.router.store.is_empty() && self.lane.next().is_none() {
                 biased_select! {
-                    () = self.ways.store.filled() => {},
+                    () = self.router.store.filled() => {},
                     () = clock.sleep_until(clock.now() + STORE_UPKEEP) => {},
                 }
             }
             self.lane.server.tick(now_ms(&*clock));
-            self.ways.store.take(&mut inbox);
+            self.router.store.take(&mut inbox);
             inbox.drain(..).for_each(|job| self.lane.add(job));
             if let Some(StoreStep::Job(StoreJob::Install(step))) = self.lane.next() {
-                self.ways.installs(step);
+                self.router.record_install_step(step);
             }
             if !matches!(self.lane.next(), Some(StoreStep::Checkpoint)) {
-                self.ways.act_on_all(self.lane.step()?);
+                self.router.execute_all(self.lane.step()?);
                 continue;
             }
             let now = clock.now();
-            let is_late = now - *began.get_or_insert(now) >= GENTLE_MAX;
-            let is_gentle = !is_late && !self.ways.is_save_urgent.load(Ordering::Relaxed);
-            let ends_piece = self.lane.set_gentle(is_gentle);
-            self.ways.act_on_all(self.lane.step()?);
-            piece += clock.now() - now;
+            let is_late = now - *began.get_or_insert(now) >= PACING_MAX;
+            let is_paced = !is_late && !self.router.is_save_urgent.load(Ordering::Relaxed);
+            let ends_chunk = self.lane.set_gentle(is_paced);
+            self.router.execute_all(self.lane.step()?);
+            chunk_time += clock.now() - now;
             began = began.filter(|_| self.lane.is_saving());
-            if ends_piece || began.is_none() {
-                let took = std::mem::take(&mut piece);
-                self.ways.shared.metrics.backend_commit.observe(took);
-                if ends_piece && is_gentle && self.lane.waiting() == 0 {
+            if ends_chunk || began.is_none() {
+                let took = std::mem::take(&mut chunk_time);
+                self.router.shared.metrics.backend_commit.observe(took);
+                if ends_chunk && is_paced && self.lane.waiting() == 0 {
                     biased_select! {
-                        () = self.ways.store.filled() => {},
-                        () = clock.sleep_until(clock.now() + (took * REST_BY_WORK).min(STORE_UPKEEP)) => {},
+                        () = self.router.store.filled() => {},
+                        () = clock.sleep_until(clock.now() + (took * PAUSE_PER_WORK).min(STORE_UPKEEP)) => {},
                     }
                 }
             }
@@ -475,8 +483,9 @@ impl StoreTask {
     }
 }
 
-/// Looks after watchers that no event wakes, those that catch up and those that asked to be told of
-/// progress, and after answers that nobody takes. While there are neither, it sleeps.
+/// Periodically sends progress notifications, lets lagging watchers catch up, and releases
+/// responses that clients have stopped reading. Sleeps while there are no watch streams and no
+/// pinned responses.
 async fn watch_upkeep(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     while !shared.is_stopping() {

@@ -1,8 +1,9 @@
-//! What clients' tasks see of each keyspace of this member.
+//! The per-keyspace state that a member publishes to its client tasks.
 //!
-//! Every keyspace has a `Standing`, a few numbers. One that is not folded (`multiraft::unused`) has a `GroupSlot` as
-//! well, with its view, watchers and tokens. Whoever holds a slot keeps its keyspace from being folded; whoever
-//! needs the slot of a folded one asks the state's task and waits.
+//! Every keyspace has a `Standing` with its Raft status. A keyspace that is not evicted
+//! (`multiraft::unused`) also has a `GroupSlot` with its view, watchers and auth tokens. Holding a
+//! slot prevents eviction. A task that needs the slot of an evicted keyspace asks the apply worker
+//! to load it, and waits.
 
 use super::lanes::state::StateJob;
 use super::membership::keyspace_id;
@@ -19,24 +20,26 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, Semaphore};
 
-/// Long computations for one keyspace: whoever sends wrong passwords there keeps nobody from signing in elsewhere.
+/// Maximum number of concurrent CPU-heavy computations per keyspace, so that a flood of wrong
+/// passwords in one keyspace does not block authentication in the others.
 const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
 
-/// What is known of a group, folded or not.
+/// A group's published Raft status. It is kept while the keyspace is evicted.
 #[derive(Default)]
 pub struct Standing {
     pub term: AtomicU64,
-    /// 0 without a leader.
+    /// The leader's ID, or 0 if there is no leader.
     pub leader: AtomicU64,
     pub commit: AtomicU64,
     pub leader_changes: AtomicU64,
-    /// This member is the group's only voter and leads: what it has published is all there is,
-    /// so a linearizable read needs no round.
+    /// Whether this member is the group's leader and only voter. Its view then has every
+    /// acknowledged write, so linearizable reads skip the read-index round.
     pub alone: AtomicBool,
 }
 
 impl Standing {
-    /// For whoever has the slots locked for writing: nobody tells standings then.
+    /// Copies the values. The caller must hold the write lock of `Slots`, which excludes concurrent
+    /// updates.
     fn copy(&self) -> Standing {
         let copy = |number: &AtomicU64| AtomicU64::new(number.load(Ordering::Relaxed));
         Standing {
@@ -49,18 +52,18 @@ impl Standing {
     }
 }
 
-/// How a keyspace is on this member.
+/// Statistics of one keyspace on this member.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Figures {
-    /// 0 until its state has come.
+    /// The applied index; 0 until the replica has received its state.
     pub applied: LogIndex,
-    /// What it takes of the store.
+    /// Bytes that the keyspace uses in the store.
     pub bytes: u64,
     pub keys: u64,
     pub revision: i64,
     pub watchers: u64,
     pub alarms: u64,
-    /// Requests that were refused here for its limits or its share.
+    /// Number of requests that this member refused because of per-keyspace limits.
     pub refused: u64,
     pub leader: NodeId,
 }
@@ -68,44 +71,52 @@ pub struct Figures {
 /// One group's published state.
 pub struct GroupSlot {
     pub group: GroupId,
-    /// What clients of the keyspace are told.
+    /// The cluster ID that the keyspace's clients see.
     pub cluster: ClusterId,
     pub standing: Standing,
-    /// Clients are not served: the keyspace is suspended, gone, or about to leave this member.
+    /// Set while clients are not served, because the keyspace is suspended, deleted or about to
+    /// leave this member.
     is_closed: AtomicBool,
-    /// It has been found to have all of the backup that it was made for, or to need none. That stays so.
+    /// Set once the keyspace is known to have loaded all of its backup, or to need none. Never
+    /// reset.
     pub is_whole: AtomicBool,
     /// The newest applied state: what serializable reads see.
     pub view: Mutex<KeyspaceView>,
     applied: AtomicU64,
     pub watches: Mutex<WatchRoom>,
     pub tokens: Mutex<Tokens>,
-    /// See `Shared::computing`.
+    /// Limits this keyspace's concurrent CPU-heavy computations, within the limit of
+    /// `Shared::computing`.
     pub computing: Semaphore,
     pub share: Option<Share>,
-    /// Whether users count in this keyspace.
+    /// Whether auth is enabled in this keyspace.
     pub auth_enabled: AtomicBool,
-    /// Somebody sees to watchers that lag.
+    /// Whether a long-read job is queued to let lagging watchers catch up.
     pub is_catching_up: AtomicBool,
 }
 
 impl GroupSlot {
+    /// Returns a view of the newest applied state.
     pub fn view(&self) -> KeyspaceView {
         lock(&self.view).clone()
     }
+    /// Returns the group's leader, or `NodeId::NONE` if there is none.
     pub fn leader(&self) -> NodeId {
         NodeId(self.standing.leader.load(Ordering::Acquire))
     }
+    /// Returns the group's current term.
     pub fn term(&self) -> Term {
         Term(self.standing.term.load(Ordering::Acquire))
     }
+    /// Returns the published applied index.
     pub fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
+    /// Returns whether this member has stopped serving the keyspace.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
     }
-    /// Streams look at it when they are woken.
+    /// Sets `is_closed`. If that changes it, wakes the watch streams so that they notice.
     fn close(&self, is_closed: bool) {
         if self.is_closed.swap(is_closed, Ordering::AcqRel) != is_closed {
             lock(&self.watches).wake_all();
@@ -115,7 +126,8 @@ impl GroupSlot {
     fn follow(&self, root: &RootState, node: NodeId) {
         if let (Some(share), Some(listed)) = (&self.share, root.catalogue.groups.get(&self.group)) {
             share.set_limits(&listed.keyspace.limits);
-            // Watchers go on at the new homes before this replica ceases to hear.
+            // Close the slot before this replica stops receiving entries, so that watchers resume
+            // on the new replicas.
             let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
             self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
         }
@@ -136,58 +148,61 @@ impl GroupSlot {
     }
 }
 
-/// What stays of a slot.
-struct Folded {
+/// The remainder of a slot while its keyspace is evicted.
+struct Evicted {
     standing: Standing,
     figures: Figures,
     is_wanted: AtomicBool,
-    /// It is unfolded, or gone.
-    over: Notify,
+    /// Notified when the keyspace has been loaded or removed.
+    loaded_or_removed: Notify,
 }
 
 #[derive(Clone)]
-enum Held {
+enum SlotEntry {
     Slot(Arc<GroupSlot>),
-    Folded(Arc<Folded>),
+    Evicted(Arc<Evicted>),
 }
 
-/// Its lock is taken before that of the root, and before any of a slot.
+/// The slots of all groups on this member. Lock order: this lock, then `Shared::root` or any lock
+/// inside a slot.
 #[derive(Default)]
-pub(super) struct Slots(RwLock<Map<GroupId, Held>>);
+pub(super) struct Slots(RwLock<Map<GroupId, SlotEntry>>);
 
 impl Slots {
-    fn read(&self) -> RwLockReadGuard<'_, Map<GroupId, Held>> {
+    fn read(&self) -> RwLockReadGuard<'_, Map<GroupId, SlotEntry>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
-    fn write(&self) -> RwLockWriteGuard<'_, Map<GroupId, Held>> {
+    fn write(&self) -> RwLockWriteGuard<'_, Map<GroupId, SlotEntry>> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
-    fn get(&self, group: GroupId) -> Option<Held> {
+    fn get(&self, group: GroupId) -> Option<SlotEntry> {
         self.read().get(&group).cloned()
     }
 }
 
 impl Shared {
-    /// `None` for a group that is folded, or that this member has no replica of.
+    /// Returns the group's slot, or `None` if the group is evicted or has no replica on this
+    /// member.
     pub fn slot(&self, group: GroupId) -> Option<Arc<GroupSlot>> {
         match self.slots.get(group)? {
-            Held::Slot(slot) => Some(slot),
-            Held::Folded(_) => None,
+            SlotEntry::Slot(slot) => Some(slot),
+            SlotEntry::Evicted(_) => None,
         }
     }
 
-    /// All there are, ascending.
+    /// Returns the slots of all loaded groups, ordered by group.
     pub fn slots(&self) -> Vec<Arc<GroupSlot>> {
-        let slot = |held: &Held| match held {
-            Held::Slot(slot) => Some(slot.clone()),
-            Held::Folded(_) => None,
+        let slot = |held: &SlotEntry| match held {
+            SlotEntry::Slot(slot) => Some(slot.clone()),
+            SlotEntry::Evicted(_) => None,
         };
         let mut slots: Vec<_> = self.slots.read().values().filter_map(slot).collect();
         slots.sort_unstable_by_key(|slot| slot.group);
         slots
     }
 
-    /// For each of the items whose group is here. One lock for all: a turn may be about thousands.
+    /// Calls `tell` with the Raft status of each item's group, skipping groups that are not on this
+    /// member. Takes the lock only once, because one iteration may update thousands of groups.
     pub fn tell_standings<T>(
         &self,
         items: impl Iterator<Item = (GroupId, T)>,
@@ -196,69 +211,73 @@ impl Shared {
         let slots = self.slots.read();
         for (group, item) in items {
             match slots.get(&group) {
-                Some(Held::Slot(slot)) => tell(&slot.standing, item),
-                Some(Held::Folded(folded)) => tell(&folded.standing, item),
+                Some(SlotEntry::Slot(slot)) => tell(&slot.standing, item),
+                Some(SlotEntry::Evicted(evicted)) => tell(&evicted.standing, item),
                 None => {}
             }
         }
     }
 
+    /// Returns the group's statistics without loading it, or `None` if this member has no replica.
     pub fn figures(&self, group: GroupId) -> Option<Figures> {
         Some(match self.slots.get(group)? {
-            Held::Slot(slot) => slot.figures(),
-            Held::Folded(folded) => {
-                let leader = NodeId(folded.standing.leader.load(Ordering::Acquire));
-                Figures { leader, ..folded.figures }
+            SlotEntry::Slot(slot) => slot.figures(),
+            SlotEntry::Evicted(evicted) => {
+                let leader = NodeId(evicted.standing.leader.load(Ordering::Acquire));
+                Figures { leader, ..evicted.figures }
             }
         })
     }
 
-    /// The group's slot, once it has one. `None` without a replica, and when the member stops.
+    /// Returns the group's slot, loading the keyspace if it is evicted. Returns `None` if this
+    /// member has no replica or is stopping.
     pub async fn unfold(&self, group: GroupId) -> Option<Arc<GroupSlot>> {
         loop {
-            let folded = match self.slots.get(group)? {
-                Held::Slot(slot) => return Some(slot),
-                Held::Folded(folded) => folded,
+            let evicted = match self.slots.get(group)? {
+                SlotEntry::Slot(slot) => return Some(slot),
+                SlotEntry::Evicted(evicted) => evicted,
             };
-            // Created before the second look, so that no change falls between the two.
-            let over = folded.over.notified();
-            if !matches!(self.slots.get(group), Some(Held::Folded(now)) if Arc::ptr_eq(&now, &folded))
+            // Created before the second lookup, so that a notification in between is not missed.
+            let loaded_or_removed = evicted.loaded_or_removed.notified();
+            if !matches!(self.slots.get(group), Some(SlotEntry::Evicted(now)) if Arc::ptr_eq(&now, &evicted))
             {
                 continue;
             }
-            if !folded.is_wanted.swap(true, Ordering::AcqRel) {
+            if !evicted.is_wanted.swap(true, Ordering::AcqRel) {
                 self.state.send(StateJob::Unfold(group));
             }
             biased_select! {
-                () = over => {},
+                () = loaded_or_removed => {},
                 () = self.stopping() => return None,
             }
         }
     }
 
-    /// Gives the group's slot up, unless somebody holds it or it remembers anything.
+    /// Evicts the group's slot unless it is in use, has live auth tokens or has outstanding
+    /// rate-limit debt. Returns whether the slot was evicted.
     pub fn fold(&self, group: GroupId) -> bool {
         let (now, mut slots) = (self.io.clock.now(), self.slots.write());
-        let Some(Held::Slot(slot)) = slots.get(&group) else { return false };
+        let Some(SlotEntry::Slot(slot)) = slots.get(&group) else { return false };
         let is_free = Arc::strong_count(slot) == 1
             && !lock(&slot.tokens).holds_any(now.0 / 1_000_000)
-            && slot.share.as_ref().is_some_and(|share| share.is_paid(now));
+            && slot.share.as_ref().is_some_and(|share| share.has_no_debt(now));
         if is_free {
             let (standing, figures) = (slot.standing.copy(), slot.figures());
-            let folded = Folded { standing, figures, is_wanted: false.into(), over: Notify::new() };
-            slots.insert(group, Held::Folded(Arc::new(folded)));
+            let evicted = Evicted { standing, figures, is_wanted: false.into(), loaded_or_removed: Notify::new() };
+            slots.insert(group, SlotEntry::Evicted(Arc::new(evicted)));
             self.metrics.folds.fetch_add(1, Ordering::Relaxed);
         }
         is_free
     }
 
-    /// What readers of the group see from now on. Its first view is where it begins for them.
+    /// Publishes a new view to the group's readers. The first view creates the group's slot.
     pub fn show(&self, group: GroupId, applied: LogIndex, view: KeyspaceView) {
         let Some(slot) = self.slot(group) else { return self.begin(group, applied, view) };
         let mut shown = lock(&slot.view);
-        // Under the lock: whoever has seen a view with users finds that they count.
+        // Store this under the lock, so that a reader that sees a view with auth enabled also sees
+        // the flag.
         slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
-        // Readers do not wait for the pages of the old one to be freed.
+        // Drop the old view after unlocking, so that readers do not wait while its pages are freed.
         let _old = std::mem::replace(&mut *shown, view);
         drop(shown);
         slot.applied.store(applied.0, Ordering::Release);
@@ -267,9 +286,9 @@ impl Shared {
     fn begin(&self, group: GroupId, applied: LogIndex, view: KeyspaceView) {
         let mut slots = self.slots.write();
         let (standing, refused) = match slots.get(&group) {
-            Some(Held::Folded(folded)) => {
-                folded.over.notify_waiters();
-                (folded.standing.copy(), folded.figures.refused)
+            Some(SlotEntry::Evicted(evicted)) => {
+                evicted.loaded_or_removed.notify_waiters();
+                (evicted.standing.copy(), evicted.figures.refused)
             }
             _ => {
                 self.readiness.add(group, applied);
@@ -295,12 +314,14 @@ impl Shared {
             is_catching_up: AtomicBool::new(false),
         };
         slot.follow(&lock(&self.root), self.node);
-        slots.insert(group, Held::Slot(Arc::new(slot)));
+        slots.insert(group, SlotEntry::Slot(Arc::new(slot)));
     }
 
-    /// The membership, and which keyspaces are served, as they are from now on.
+    /// Publishes a new root state, and updates or removes the slots of the keyspaces that it
+    /// changes.
     pub fn follow(&self, root: Arc<RootState>) {
-        // The state's task may be ahead, and have shown a group that this root does not place here yet.
+        // Remove only the slots that this change takes away. The apply worker may be ahead, and may
+        // have published a group that this root state does not place here yet.
         let before = lock(&self.root).clone();
         let (was, now) = (&before.catalogue, &root.catalogue);
         let is_gone =
@@ -311,11 +332,11 @@ impl Shared {
         let mut slots = self.slots.write();
         for held in gone.iter().filter_map(|group| slots.remove(group)) {
             match held {
-                Held::Folded(folded) => folded.over.notify_waiters(),
-                Held::Slot(slot) => {
+                SlotEntry::Evicted(evicted) => evicted.loaded_or_removed.notify_waiters(),
+                SlotEntry::Slot(slot) => {
                     slot.applied.store(0, Ordering::Release);
                     slot.close(true);
-                    // Who still has the slot holds on to no page.
+                    // Empty the view, so that tasks that still hold the slot pin no pages.
                     let mut view = lock(&slot.view);
                     *view = view.emptied();
                 }
@@ -323,7 +344,7 @@ impl Shared {
         }
         gone.into_iter().for_each(|group| self.readiness.remove(group));
         for group in changed {
-            if let Some(Held::Slot(slot)) = slots.get(&group) {
+            if let Some(SlotEntry::Slot(slot)) = slots.get(&group) {
                 slot.follow(&root, self.node);
             }
         }

@@ -1,9 +1,9 @@
-//! From a checked configuration to a running member, and to its end: the one way in for the
-//! server's process and for a simulated one.
+//! Starts and stops a member from a validated configuration. The server and the simulator both use
+//! this entry point.
 //!
-//! The order keeps a refused start from touching anything: the data directory is opened first,
-//! then the peers' ports, and only then does anything run. It knows nothing of flags, signals or
-//! clients' connections.
+//! The data directory is opened first, then the peer listeners, and only then do any tasks run, so
+//! a refused start has no side effects. Flags, signals and client connections are handled
+//! elsewhere.
 
 use super::boot::{self, BootConfig, BootError};
 use super::clean_shutdown::Marker;
@@ -22,30 +22,32 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long the last checkpoint of a graceful stop may take before the process ends without it.
+/// Time allowed for the final checkpoint of a graceful shutdown. After that, the process exits
+/// without it.
 const STOP_LIMIT: Duration = Duration::from_millis(1_800);
 
-/// What a start needs besides the data directory's part.
+/// The settings for starting a member that are not in `BootConfig`.
 #[derive(Clone)]
 pub struct StartConfig {
-    /// `host:port` of each address that peers are listened for on.
+    /// The `host:port` addresses on which to listen for peers.
     pub listen_peers: Vec<String>,
-    /// What the other members dial, as URLs.
+    /// The peer URLs that this member advertises.
     pub peer_urls: Vec<String>,
-    /// Where other members are expected (`host:port`), by one that the cluster does not know yet.
+    /// The `host:port` addresses that this member asks for the member list until the cluster has
+    /// registered its data directory.
     pub ask_peers: Vec<String>,
     pub limits: RequestLimits,
-    /// A checkpoint is also due every so many entries (etcd's `--snapshot-count`).
+    /// Number of applied entries that triggers a checkpoint (etcd's `--snapshot-count`).
     pub checkpoint_entries: u64,
-    /// How often watchers that asked for it are told of progress.
+    /// Interval between progress notifications for watchers that requested them.
     pub progress_interval_ms: u64,
-    /// From when on a request is so slow that the log says it.
+    /// Thresholds above which operations are logged as slow.
     pub expected: Expected,
-    /// Sees what is applied. None in production.
+    /// A hook that sees entries before they are applied. `None` in production.
     pub observer: Option<Arc<dyn Observer>>,
 }
 
-/// Why a member did not start.
+/// An error from starting a member.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]
@@ -60,7 +62,8 @@ pub fn open(
     boot_config: BootConfig,
     config: StartConfig,
 ) -> BoxFutureRef<'_, Result<Running, OpenError>> {
-    // Or all the tasks that it starts would be compiled with the caller, which may not be optimised.
+    // Boxed so that the tasks are compiled in this crate, not in the caller's, which may be
+    // unoptimized.
     Box::pin(opening(io, boot_config, config))
 }
 
@@ -108,7 +111,7 @@ async fn opening(
     shared.watch_bytes_max = member.core.config().watch_bytes_max;
     for group in applier.groups() {
         let view = applier.view(group).expect("the applier named the group");
-        // What the store already holds: there may be nothing to apply for a long time.
+        // Publish the stored state now, because there may be nothing to apply for a long time.
         shared.show(group, member.core.applied_index(group).unwrap_or_default(), view);
     }
     shared.telling.follow(applier.root());
@@ -119,7 +122,7 @@ async fn opening(
         .await
         .map_err(OpenError::Peers)?;
     let _ = shared.streams.set(streams.clone());
-    // Last, so that a start that is refused leaves the marker in place.
+    // Do this last, so that a refused start leaves the marker in place.
     let marker = Marker::new(&data_dir, member.core.config().incarnation);
     let positions = marker.take(&*io.disk).map_err(|error| {
         streams.stop();
@@ -136,8 +139,8 @@ async fn opening(
     Ok(running)
 }
 
-/// Ends the member in order: leadership handed over, a last checkpoint, every task ended; or not
-/// quite, when that takes too long.
+/// Shuts the member down gracefully: transfers leadership, writes a final checkpoint and waits for
+/// every task. Returns early if that takes too long.
 pub async fn close(running: &Running, clock: &dyn Clock) -> Ended {
     running.stop();
     let shared = &running.handle.shared;

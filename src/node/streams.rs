@@ -1,13 +1,14 @@
-//! The member's peers: from what the core wants sent to the transport's frames and back, and from
-//! the membership to the addresses and identities the transport knows.
+//! Connects the core to the peer transport. It converts between messages and frames, and keeps the
+//! transport's addresses and identities in line with the membership.
 //!
-//! A message that cannot be sent is dropped and the core is told that the peer is unreachable;
-//! raft sends again. Frames for the core beyond `INBOX_MAX` are dropped too: a core that is that
-//! far behind has its disk to thank for it, and more memory would not help.
+//! A message that cannot be sent is dropped, the core is notified that the peer is unreachable, and
+//! Raft retransmits. Incoming frames are dropped too while the core has `INBOX_MAX` actions queued:
+//! a core that far behind is limited by its disk, so buffering more would not help.
 //!
-//! Whom to believe follows from the membership as applied here. A member that the cluster's log has
-//! not bound to its data directory yet cannot know of those that came after it, nor prove who it is
-//! to them; until it is bound it asks, once a second, who is in the cluster (`ask_around`).
+//! The applied membership determines which peers are trusted. A member whose incarnation is not yet
+//! in the Raft log may not know of members that were added after it, and cannot prove its identity
+//! to them. Until its incarnation is registered, it requests the member list once a second
+//! (`poll_member_list`).
 
 use super::action::{Action, NotAdmitted};
 use super::metrics::PeerNow;
@@ -27,49 +28,50 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-/// Actions that wait for the core while frames are still taken.
+/// Length of the core's queue at which incoming frames are dropped.
 const INBOX_MAX: usize = 65_536;
-/// Members that are dialed although the membership does not name them yet.
+/// Maximum number of peers to dial that are not in the applied membership yet.
 const AHEAD_MAX: usize = 16;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// The addresses last given to the transport.
+/// The addresses of each peer.
 type Known = BTreeMap<NodeId, Vec<String>>;
-/// Addresses that a member names beside those of the membership.
-const TOLD_MAX: usize = 4;
+/// Maximum number of addresses that a peer may advertise in addition to those in the membership.
+const ADVERTISED_MAX: usize = 4;
 
-/// See the module's documentation.
+/// A member's connections to its peers.
 pub struct Streams {
     node: NodeId,
     book: Arc<Mutex<PeerBook>>,
     peers: OnceLock<Peers>,
     known: Mutex<Known>,
-    /// Where members say that they are, as long as the membership says something else: one that was
-    /// moved can be dialed before anybody has updated it, and two of three are a quorum again.
-    told: Mutex<Known>,
+    /// The addresses that peers advertised in their handshakes. They let a member that has moved be
+    /// dialed before its peer URLs are updated, which may be needed to restore a quorum.
+    advertised: Mutex<Known>,
     shared: OnceLock<Weak<Shared>>,
-    /// Lines in the log about peers that refuse this member.
-    refusals_told: Allowance,
+    /// Rate limit for warnings about peers that reject this member.
+    refusal_log_limit: Allowance,
     /// Peers refused for having another initial state, until a connection to them succeeds.
     mismatched: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Streams {
+    /// Creates the connection state of member `node`. Nothing is dialed or accepted before `start`.
     pub fn new(node: NodeId) -> Arc<Streams> {
         Arc::new(Streams {
             node,
             book: Arc::default(),
             peers: OnceLock::new(),
             known: Mutex::default(),
-            told: Mutex::default(),
+            advertised: Mutex::default(),
             shared: OnceLock::new(),
-            refusals_told: Allowance::new(10 * ASK_EVERY, 10, 1),
+            refusal_log_limit: Allowance::new(10 * ASK_EVERY, 10, 1),
             mismatched: Mutex::default(),
         })
     }
 
-    /// Listens for peers and dials those of the membership. `ask` are addresses (`host:port`) where
-    /// the operator expects other members.
+    /// Listens for peers and dials the known members. `ask` lists addresses (`host:port`) from
+    /// which to request the member list.
     pub async fn start(
         self: &Arc<Self>,
         io: Io,
@@ -81,7 +83,7 @@ impl Streams {
         let _ = self.shared.set(Arc::downgrade(shared));
         let root = lock(&shared.root).clone();
         self.fill_book(&root);
-        // About to join, and nobody to ask: whoever comes first is believed.
+        // A joining member with no address to ask must trust the first peer that connects.
         lock(&self.book).admit_unknown(root.members.is_empty() && ask.is_empty());
         let this = Arc::downgrade(self);
         let sink = Arc::new(move |event: PeerEvent| {
@@ -94,7 +96,7 @@ impl Streams {
         let _ = self.peers.set(peers);
         self.membership(&root);
         if !self.is_bound(&root) {
-            let task = ask_around(Arc::downgrade(self), io.clone(), cluster, ask);
+            let task = poll_member_list(Arc::downgrade(self), io.clone(), cluster, ask);
             io.tasks.spawn("peer-roster", TaskKind::Shared, Box::pin(task));
         }
         Ok(())
@@ -118,7 +120,8 @@ impl Streams {
         book.set_roster(root.members.values());
     }
 
-    /// The membership has changed: dial who is new or has moved, let go of who was removed.
+    /// Applies a new membership: dials members that are new or have moved, and disconnects removed
+    /// ones.
     pub fn membership(&self, root: &RootState) {
         self.fill_book(root);
         let Some(peers) = self.peers.get() else { return };
@@ -127,7 +130,8 @@ impl Streams {
         for member in root.members.values() {
             self.reach(peers, &mut known, member.id, &member.peer_urls);
         }
-        // What was only heard of counts for as long as nothing better is known.
+        // Keep peers that were learned from other members until this member's own membership is
+        // authoritative or lists them as removed.
         let is_gone = |id: &&NodeId| {
             !root.members.contains_key(id) && (self.is_bound(root) || root.removed.contains(id))
         };
@@ -135,7 +139,7 @@ impl Streams {
         for id in gone {
             peers.remove_peer(id);
             known.remove(&id);
-            lock(&self.told).remove(&id);
+            lock(&self.advertised).remove(&id);
             if let Some(shared) = self.shared.get().and_then(Weak::upgrade) {
                 shared.metrics.forget(id);
             }
@@ -144,9 +148,9 @@ impl Streams {
 
     fn reach(&self, peers: &Peers, known: &mut Known, id: NodeId, urls: &[String]) {
         let mut addrs: Vec<String> = urls.iter().map(|url| address_of(url)).collect();
-        for told in lock(&self.told).get(&id).into_iter().flatten() {
-            if !addrs.contains(told) {
-                addrs.push(told.clone());
+        for advertised in lock(&self.advertised).get(&id).into_iter().flatten() {
+            if !addrs.contains(advertised) {
+                addrs.push(advertised.clone());
             }
         }
         if id != self.node && known.get(&id) != Some(&addrs) {
@@ -155,8 +159,9 @@ impl Streams {
         }
     }
 
-    /// Another member has said who is in the cluster. What this one has applied counts for more.
-    fn heard_of(&self, members: &[Member]) {
+    /// Adds the unknown members from a peer's member list. The applied membership takes precedence
+    /// over that list.
+    fn add_unknown_members(&self, members: &[Member]) {
         let Some(peers) = self.peers.get() else { return };
         let mut known = lock(&self.known);
         for member in members {
@@ -169,11 +174,12 @@ impl Streams {
         }
     }
 
-    /// Whether the cluster's log, as applied here, has bound this member to its data directory.
+    /// Returns whether the applied membership contains this member's incarnation.
     fn is_bound(&self, root: &RootState) -> bool {
         root.members.get(&self.node).is_some_and(|member| member.incarnation.is_some())
     }
 
+    /// Sends a message to a peer without blocking. The message may be dropped.
     pub fn send(&self, to: NodeId, message: NodeMessage) {
         let Some(peers) = self.peers.get() else { return };
         let frame = match message {
@@ -183,14 +189,15 @@ impl Streams {
         peers.send(to, frame);
     }
 
-    /// For what may take its time: chunks of a raft snapshot.
+    /// Sends a message that is not latency-sensitive, such as a snapshot chunk.
     pub fn send_bulk(&self, to: NodeId, message: NodeMessage) {
         if let Some(peers) = self.peers.get() {
             peers.send_bulk(to, PeerFrame::Node(encode(&message)));
         }
     }
 
-    /// The core takes no frames of this peer: its streams end, and the handshake tells it why.
+    /// Closes the connections to a peer whose messages the core has rejected. The next handshake
+    /// gives the peer the reason.
     pub fn refuse(&self, peer: NodeId, refusal: NotAdmitted) {
         tracing::warn!(
             "remote-peer-id" = %peer,
@@ -207,15 +214,16 @@ impl Streams {
         }
     }
 
-    /// The release of a peer, as of the last time that it answered.
+    /// Returns the release that a peer reported in its last handshake.
     pub fn release(&self, peer: NodeId) -> Option<Release> {
         lock(&self.book).release(peer).cloned()
     }
 
+    /// Returns the transport, or `None` before `start`.
     pub fn peers(&self) -> Option<&Peers> {
         self.peers.get()
     }
-    /// Every peer as the transport sees it.
+    /// Returns the connection state and counters of every peer.
     pub fn now(&self) -> BTreeMap<NodeId, PeerNow> {
         let Some(peers) = self.peers.get() else { return BTreeMap::new() };
         let counters = peers.counters().into_iter();
@@ -227,18 +235,20 @@ impl Streams {
         let known = lock(&self.known);
         mismatched.into_iter().filter(|id| known.contains_key(id)).collect()
     }
+    /// Stops the transport and closes all peer connections.
     pub fn stop(&self) {
         if let Some(peers) = self.peers.get() {
             peers.stop();
         }
     }
 
-    /// As agreed, for nobody else speaks on the peer's streams; none while that is open.
+    /// Returns the peer's published incarnation, or the unset value if it has none yet. The
+    /// handshake ensures that only that incarnation can use the peer's connections.
     fn incarnation(&self, peer: NodeId) -> Incarnation {
         lock(&self.book).published(peer).unwrap_or_default()
     }
 
-    /// Called from the transport's tasks.
+    /// Handles a transport event. Called from the transport's tasks.
     fn event(&self, event: PeerEvent) {
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return };
         match event {
@@ -288,8 +298,8 @@ impl Streams {
                     let root = lock(&shared.root).clone();
                     let mut known = lock(&self.known);
                     if let Some(member) = root.members.get(&peer) {
-                        let told = peer_urls.iter().take(TOLD_MAX).map(|url| address_of(url));
-                        lock(&self.told).insert(peer, told.collect());
+                        let advertised = peer_urls.iter().take(ADVERTISED_MAX).map(|url| address_of(url));
+                        lock(&self.advertised).insert(peer, advertised.collect());
                         self.reach(peers, &mut known, peer, &member.peer_urls);
                     } else if known.len() < root.members.len() + AHEAD_MAX {
                         self.reach(peers, &mut known, peer, &peer_urls);
@@ -299,7 +309,7 @@ impl Streams {
             PeerEvent::Refused { by: RefusedBy::Peer, refusal, peer, .. } => match refusal {
                 Refusal::IncarnationMismatch { id, .. }
                     if id == self.node
-                        && self.most_refuse(peer, &refusal, shared.io.clock.now()) =>
+                        && self.majority_refuses(peer, &refusal, shared.io.clock.now()) =>
                 {
                     tracing::error!(
                         "remote-peer-id" = %peer,
@@ -312,7 +322,7 @@ impl Streams {
                     shared.end(Ended::IncarnationRefused);
                 }
                 Refusal::RemovedMember { id } if id == self.node => {
-                    let agreed = self.most_refuse(peer, &refusal, shared.io.clock.now());
+                    let agreed = self.majority_refuses(peer, &refusal, shared.io.clock.now());
                     if agreed {
                         tracing::error!(
                             "remote-peer-id" = %peer,
@@ -320,7 +330,8 @@ impl Streams {
                             "the member has been permanently removed from the cluster"
                         );
                     }
-                    // It goes once nobody depends on what it alone knows.
+                    // The core stops the member once no other member depends on it to learn of the
+                    // removal.
                     shared.core.send(Action::ToldRemoved { by: peer, agreed });
                 }
                 _ => {}
@@ -332,10 +343,11 @@ impl Streams {
         }
     }
 
-    /// Whether most of the other members refuse this one for what it is. One alone may be mistaken.
-    fn most_refuse(&self, peer: NodeId, refusal: &Refusal, now: Mono) -> bool {
-        let most = lock(&self.book).refused_by(self.node, peer);
-        if !most && self.refusals_told.take(now, &peer.to_string()).is_some() {
+    /// Records that `peer` rejected this member's identity, and returns whether a majority of the
+    /// other members have done so. A single peer may be wrong.
+    fn majority_refuses(&self, peer: NodeId, refusal: &Refusal, now: Mono) -> bool {
+        let majority = lock(&self.book).refused_by(self.node, peer);
+        if !majority && self.refusal_log_limit.take(now, &peer.to_string()).is_some() {
             tracing::warn!(
                 "remote-peer-id" = %peer,
                 "local-member-id" = %self.node,
@@ -345,12 +357,13 @@ impl Streams {
                  also reject it"
             );
         }
-        most
+        majority
     }
 }
 
-/// See the module's documentation. Ends once the cluster has bound this member.
-async fn ask_around(this: Weak<Streams>, io: Io, cluster: ClusterId, ask: Vec<String>) {
+/// Requests the member list from other members once a second, until the cluster has registered this
+/// member's incarnation.
+async fn poll_member_list(this: Weak<Streams>, io: Io, cluster: ClusterId, ask: Vec<String>) {
     loop {
         let Some(streams) = this.upgrade() else { return };
         let Some(shared) = streams.shared.get().and_then(Weak::upgrade) else { return };
@@ -359,11 +372,11 @@ async fn ask_around(this: Weak<Streams>, io: Io, cluster: ClusterId, ask: Vec<St
         }
         let known: Vec<String> = lock(&streams.known).values().flatten().cloned().collect();
         for addr in ask.iter().chain(&known) {
-            if let Ok(told) = roster::ask(&io, addr).await
-                && told.cluster == cluster
-                && !told.members.is_empty()
+            if let Ok(list) = roster::ask(&io, addr).await
+                && list.cluster == cluster
+                && !list.members.is_empty()
             {
-                streams.heard_of(&told.members);
+                streams.add_unknown_members(&list.members);
                 break;
             }
         }

@@ -1,19 +1,21 @@
-//! What can be had of one member's directory when too many of the others are lost for good.
+//! Disaster recovery from one member's data directory after the quorum is permanently lost.
 //!
-//! The member does not run; its directory is taken as it is, log included: a copy of the store
-//! alone ends at the newest checkpoint.
+//! The member must be stopped. Its WAL is used as well as its store, because the store alone ends
+//! at the last checkpoint.
 //!
-//! How much of the log? The hint of what is committed lags behind what was acknowledged, so a
-//! write whose client has its answer may lie after it (`Tail::Kept` has it). But so may entries
-//! that were never agreed on: their clients were told nothing, and now they happen after all,
-//! unless the members that are lost have agreed on something else in their place
-//! (`Tail::Committed` leaves them out, as etcd does). Where the others are gone, nothing that
-//! survives can contradict the first, and it loses less.
+//! The commit index in the WAL lags, so acknowledged writes may follow it; `Tail::Kept` includes
+//! them. That also includes entries that were never committed. Their clients got no response, and
+//! the lost members may have committed other entries in their place. `Tail::Committed` leaves them
+//! out, as etcd does. If the other members are really gone, nothing can contradict the kept
+//! entries, and `Tail::Kept` loses less data.
 //!
-//! Two ways out: `caught_up`, whose state goes into a backup (`backup`) and from there into a new cluster
-//! under a new id (`restore`), which the old members cannot join; and `stand_alone`, which makes the directory a cluster of one under the old id.
-//! The second trusts the operator that the others are gone: those that are not, and still have a
-//! quorum among themselves, go on as the same cluster.
+//! There are two ways to recover:
+//!
+//! - `caught_up` yields a state for `backup`, from which `restore` creates a cluster with a new ID
+//!   that the old members cannot join.
+//! - `stand_alone` turns the directory into a single-member cluster with the old ID. The operator
+//!   must ensure that the other members are gone: if they still have a quorum, they continue under
+//!   the same cluster ID.
 
 use super::boot::{BootConfig, BootError, Founding, boot};
 use super::engine::Engine;
@@ -31,10 +33,11 @@ pub enum Tail {
     Committed,
 }
 
-/// Entry bytes applied at once.
+/// Maximum size of the entries that are read and applied in one batch.
 const APPLY_BYTES: usize = 1 << 20;
 
-/// The member with its log applied: what a backup is made of. Holds the directory's lock.
+/// Opens a stopped member and applies its Raft logs, so that a backup can be taken. The result
+/// holds the data directory's lock.
 pub fn caught_up(
     disk: Arc<dyn Disk>,
     mut config: BootConfig,
@@ -42,29 +45,31 @@ pub fn caught_up(
 ) -> Result<Engine, BootError> {
     config.founding = Founding::Never;
     let mut member = boot(disk, config)?;
-    // In their order: group 1's log may create and destroy others.
+    // Go in ascending order, because the root group's log may create and destroy other groups.
     let mut next = Some(GroupId::ROOT);
     while let Some(group) = next {
-        // The replica itself is left alone: nothing is decided here, and nobody hears of it.
+        // Read from the WAL directly and bypass the Raft replica, which must not decide or send
+        // anything.
         let (hard, last) = member.core.logged(group).unwrap_or_default();
         let end = if tail == Tail::Kept { last } else { hard.commit };
         while let Some(meta) = member.state.applier.meta(group) {
             let applied = meta.applied;
             let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
-            // A lone voter's replica has begun its term in memory: that is not in the log.
+            // A sole voter has already begun a new term in memory, and that entry is not in the
+            // WAL.
             if entries.is_empty() {
                 break;
             }
             member.state.applier.apply(group, &entries)?;
         }
-        next = member.state.applier.groups().find(|further| *further > group);
+        next = member.state.applier.groups().find(|other| *other > group);
     }
     Ok(member)
 }
 
-/// Makes the directory's member the only one of its cluster (etcd's `--force-new-cluster`). Safe
-/// to repeat; a crash leaves either the old membership or the new one: the checkpoint decides, and
-/// boot makes up for the log's new start.
+/// Makes this member the only member of its cluster (etcd's `--force-new-cluster`). It is
+/// idempotent. A crash leaves either the old or the new membership: the checkpoint is the commit
+/// point, and `boot` repairs the log's start.
 pub fn stand_alone(disk: Arc<dyn Disk>, config: BootConfig, tail: Tail) -> Result<(), BootError> {
     let path = config.store_path();
     let mut member = caught_up(disk, config, tail)?;
@@ -72,14 +77,15 @@ pub fn stand_alone(disk: Arc<dyn Disk>, config: BootConfig, tail: Tail) -> Resul
     if !member.state.applier.root().members.contains_key(&node) {
         return Err(BootError::NotAMember { path, node });
     }
-    // A configuration change in the tail may have had its say: this one is the last.
+    // The replayed tail may have changed the configuration. The change below overrides it.
     log_dropped_keyspaces(&member.state.applier);
     let starts = member.state.applier.stand_alone(node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;
     member.state.applier.finish_checkpoint(&done)?;
     let mut records = Vec::new();
     for (group, index, term) in starts {
-        // The term must not fall; in it this member may have voted, so the vote stays with it.
+        // The term must not decrease. Keep the vote too, because this member may have voted in that
+        // term.
         let had = member.core.logged(group).map(|(hard, _)| hard);
         let hard = had.unwrap_or(HardState { term, ..HardState::default() });
         let hard = HardState { commit: index, ..hard };

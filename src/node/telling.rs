@@ -1,8 +1,8 @@
-//! The story that a member's log tells: at *warn* what needs a person, at *info* what has changed.
-//! `docs/log.md` lists the lines.
+//! A member's log output. *warn* is for events that need an operator's attention, and *info* is for
+//! state changes. `docs/log.md` lists the messages.
 //!
-//! Phrases and field names are etcd's wherever runbooks and alerts search for them. What can
-//! happen often is told seldom (`io::seldom`). Nothing here decides anything.
+//! Messages and field names match etcd's wherever runbooks and alerts search for them. Frequent
+//! messages are rate-limited (`io::seldom`).
 
 use super::action::Difference;
 use super::lanes::state::Compacted;
@@ -22,20 +22,21 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// A sync of the log that takes longer holds up every write (etcd's bound).
+/// WAL syncs that take longer than this are logged, because they delay every write. Same threshold
+/// as etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// Members whose clocks are further apart are told of (etcd's bound).
-const CLOCKS_APART: Duration = Duration::from_secs(1);
+/// Clock drift between members above this is logged. Same threshold as etcd.
+const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 
-/// What takes longer is worth a line.
+/// Duration thresholds above which an operation is logged as slow.
 #[derive(Clone, Copy, Debug)]
 pub struct Expected {
-    /// A message to a peer and back: the heartbeat interval.
+    /// Threshold for a round trip to a peer: the heartbeat interval.
     pub round_trip: Duration,
-    /// Applying a write, or reading (etcd's `--warning-apply-duration`).
+    /// Threshold for applying a write or serving a read (etcd's `--warning-apply-duration`).
     pub apply: Duration,
-    /// A unary request as a whole (etcd's `--warning-unary-request-duration`).
+    /// Threshold for a whole unary request (etcd's `--warning-unary-request-duration`).
     pub request: Duration,
 }
 
@@ -46,16 +47,16 @@ impl Default for Expected {
     }
 }
 
-/// Who tells; one per member.
+/// Writes a member's events to the log output.
 pub struct Teller {
-    /// For the names of keyspaces.
+    /// Used to look up keyspace names.
     root: Mutex<Arc<RootState>>,
     clock: Arc<dyn Clock>,
     expected: Expected,
     cluster: ClusterId,
     node: NodeId,
     campaigns: Seldom,
-    leaps: Seldom,
+    term_jumps: Seldom,
     slow_syncs: Seldom,
     late_heartbeats: Seldom,
     slow_applies: Seldom,
@@ -65,12 +66,13 @@ pub struct Teller {
     round_trips: Seldom,
 }
 
-/// What `NoLeader` and `Leader` say of voters.
+/// Formats member IDs as a comma-separated list.
 fn ids(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 impl Teller {
+    /// Creates the logger of member `node`.
     pub fn new(
         clock: Arc<dyn Clock>,
         expected: Expected,
@@ -84,7 +86,7 @@ impl Teller {
             cluster,
             node,
             campaigns: Seldom::new(),
-            leaps: Seldom::new(),
+            term_jumps: Seldom::new(),
             slow_syncs: Seldom::new(),
             late_heartbeats: Seldom::new(),
             slow_applies: Seldom::new(),
@@ -95,6 +97,7 @@ impl Teller {
         }
     }
 
+    /// Logs a change of leader, membership, alarms, placement or cluster version.
     pub fn news(&self, news: &News) {
         match news {
             News::Leader { group, term, leader, before } => {
@@ -183,7 +186,7 @@ impl Teller {
         *lock(&self.root) = root;
     }
 
-    /// The field appears for further keyspaces only.
+    /// Returns the value of the `keyspace` log field, which is omitted for the default keyspace.
     pub(super) fn keyspace(&self, group: GroupId) -> Option<String> {
         let listed = lock(&self.root).catalogue.groups.get(&group).cloned();
         let name = || listed.map_or_else(|| unnamed(group).name, |it| it.keyspace.name.clone());
@@ -221,13 +224,14 @@ impl Teller {
         );
     }
 
-    /// Of what happens inside of raft, what tells why a leader came or went.
+    /// Logs a Raft event. Events that explain leader changes or need attention are logged at *info*
+    /// or above, and the others at *debug*.
     pub fn note(&self, group: GroupId, note: &raft::Note) {
         use raft::Note;
         let me = self.node;
         match note {
             Note::Campaign { term, pre: true } => {
-                // Without a quorum this goes on for as long as that lasts.
+                // Rate-limited, because pre-votes repeat for as long as there is no quorum.
                 if let Some(Told { left_out }) = self.campaigns.again(self.clock.now()) {
                     let term = term.0.saturating_sub(1);
                     tracing::info!(
@@ -268,7 +272,7 @@ impl Teller {
                  that it had acknowledged. Remove that member and add it again"
             ),
             Note::TermLeap { from, term } => {
-                if let Some(Told { left_out }) = self.leaps.again(self.clock.now()) {
+                if let Some(Told { left_out }) = self.term_jumps.again(self.clock.now()) {
                     tracing::warn!(
                         keyspace = self.keyspace(group),
                         "remote-peer-id" = %from,
@@ -300,7 +304,7 @@ impl Teller {
         }
     }
 
-    /// Replicas hold different data.
+    /// Logs that a group's replicas hold different data.
     pub fn difference(&self, group: GroupId, found: &Difference) {
         tracing::error!(
             keyspace = self.keyspace(group),
@@ -312,7 +316,7 @@ impl Teller {
         );
     }
 
-    /// One fdatasync of the log.
+    /// Logs a warning if an fdatasync of the WAL was slow.
     pub fn synced(&self, took: Duration) {
         if took > SLOW_SYNC
             && let Some(Told { left_out }) = self.slow_syncs.again(self.clock.now())
@@ -326,10 +330,11 @@ impl Teller {
         }
     }
 
-    /// About once a second for each peer.
+    /// Logs a warning if the round trip to a peer was slow or its clock has drifted. Called about
+    /// once a second per peer.
     pub fn round_trip(&self, peer: NodeId, took: Duration, clock_apart: Duration) {
         let now = self.clock.now();
-        if clock_apart > CLOCKS_APART + took / 2
+        if clock_apart > CLOCK_DRIFT_MAX + took / 2
             && let Some(Told { left_out }) = self.clocks.again(now)
         {
             tracing::warn!(
@@ -353,7 +358,8 @@ impl Teller {
         }
     }
 
-    /// A leader's heartbeats left so long after the ones before, where `interval` is usual.
+    /// Logs that the leader's heartbeats were sent `since` after the previous ones, instead of
+    /// `interval`.
     pub fn heartbeat_late(&self, interval: Duration, since: Duration) {
         if let Some(Told { left_out }) = self.late_heartbeats.again(self.clock.now()) {
             tracing::warn!(
@@ -367,8 +373,8 @@ impl Teller {
         }
     }
 
-    /// One apply job; whether that was slow. Its largest request is named: it is the likely cause,
-    /// and a job is timed as a whole.
+    /// Logs a warning if an apply job was slow, and returns whether it was. Jobs are timed as a
+    /// whole, so the warning names the largest request as the likely cause.
     pub fn applied(&self, job: &ApplyJob, took: Duration) -> bool {
         if took <= self.expected.apply {
             return false;
@@ -391,7 +397,8 @@ impl Teller {
         true
     }
 
-    /// One read; `request` is asked for only if it is told.
+    /// Logs a warning if a read was slow. `request` describes the read, and is called only if the
+    /// warning is logged.
     pub fn read(&self, prefix: &'static str, took: Duration, request: impl FnOnce() -> String) {
         if took > self.expected.apply
             && let Some(Told { left_out }) = self.slow_reads.again(self.clock.now())
@@ -407,7 +414,8 @@ impl Teller {
         }
     }
 
-    /// One unary request as its client saw it, less the way there and back.
+    /// Logs a warning if a unary request was slow. `took` is the client's latency without the
+    /// network round trip.
     pub fn request(&self, path: &'static str, took: Duration) {
         if took > self.expected.request
             && let Some(Told { left_out }) = self.slow_requests.again(self.clock.now())
@@ -422,6 +430,7 @@ impl Teller {
         }
     }
 
+    /// Logs that a Raft snapshot is ready to be sent to a follower.
     pub fn snapshot_offered(&self, group: GroupId, to: NodeId, meta: &SnapshotMeta) {
         tracing::info!(
             keyspace = self.keyspace(group),
@@ -432,6 +441,7 @@ impl Teller {
             "sending merged snapshot"
         );
     }
+    /// Logs that sending a Raft snapshot has finished or failed.
     pub fn snapshot_sent(&self, group: GroupId, to: NodeId, took: Duration, is_ok: bool) {
         let keyspace = self.keyspace(group);
         if is_ok {
@@ -440,6 +450,7 @@ impl Teller {
             tracing::warn!(keyspace, from = %self.node, to = %to, ?took, "failed to send a snapshot");
         }
     }
+    /// Logs that receiving a Raft snapshot has finished or failed.
     pub fn snapshot_received(&self, group: GroupId, from: NodeId, took: Duration, is_ok: bool) {
         let keyspace = self.keyspace(group);
         if is_ok {
@@ -459,7 +470,7 @@ impl Teller {
             );
         }
     }
-    /// A fetched state has taken the place of this member's.
+    /// Logs that a fetched Raft snapshot has replaced this member's state.
     pub fn snapshot_applied(&self, group: GroupId, meta: &SnapshotMeta) {
         tracing::info!(
             keyspace = self.keyspace(group),
@@ -469,7 +480,7 @@ impl Teller {
         );
     }
 
-    /// One compaction is complete: every version that it made unreachable is gone.
+    /// Logs that a compaction has removed all of its obsolete versions.
     pub fn compacted(&self, done: &Compacted) {
         let (file, in_use) = (done.pressure.file_bytes, done.pressure.in_use_bytes);
         tracing::info!(
@@ -485,6 +496,7 @@ impl Teller {
         );
     }
 
+    /// Logs the start of a defragmentation.
     pub fn defragments(&self, path: &Path, sizes: Sizes) {
         tracing::info!(
             path = %path.display(),
@@ -494,6 +506,7 @@ impl Teller {
         );
     }
 
+    /// Logs the end of a defragmentation.
     pub fn defragmented(&self, path: &Path, done: &Defragmented, took: Duration) {
         let Defragmented { before, after, asked } = done;
         tracing::info!(
@@ -510,7 +523,7 @@ impl Teller {
     }
 }
 
-/// `29 kB`, as etcd's log has it.
+/// Formats a byte count as etcd's log does, for example `29 kB`.
 pub fn bytes(count: u64) -> String {
     let (mut value, mut unit) = (count as f64, "B");
     for larger in ["kB", "MB", "GB", "TB"] {

@@ -1,8 +1,8 @@
-//! Tokens that members remember: each stands for a user until it has not been used for a while.
+//! etcd's simple auth tokens. Each identifies a user until it has been unused for its TTL.
 //!
-//! They come and go in the log's order, so every member knows them; when they run out is each
-//! member's own to say, on its own clock, and after a restart none is left. That is etcd's simple
-//! token: a client asks for a new one when it is told that its own is unknown.
+//! Tokens are granted and revoked through the Raft log, so every member knows them. Each member
+//! expires them on its own clock, and a restart discards them. A client whose token is rejected
+//! authenticates again.
 
 use crate::types::auth::TokenChange;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,27 +13,31 @@ struct Held {
     until_ms: u64,
 }
 
+/// The valid simple auth tokens of one keyspace on this member.
 #[derive(Debug)]
 pub struct Tokens {
     ttl_ms: u64,
     held: BTreeMap<String, Held>,
-    /// (end, token) of each.
+    /// All tokens, ordered by expiry time.
     ends: BTreeSet<(u64, String)>,
 }
 
 impl Tokens {
-    /// Tokens live for so long after their last use.
+    /// Creates an empty set in which a token expires `ttl_ms` after its last use.
     pub fn new(ttl_ms: u64) -> Tokens {
         Tokens { ttl_ms, held: BTreeMap::new(), ends: BTreeSet::new() }
     }
 
+    /// Returns the number of tokens, including expired ones that have not been removed yet.
     pub fn len(&self) -> usize {
         self.held.len()
     }
+    /// Returns whether no token is stored.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 
+    /// Records an applied grant or revocation of tokens.
     pub fn changed(&mut self, change: TokenChange, now_ms: u64) {
         self.forget_old(now_ms);
         match change {
@@ -59,7 +63,8 @@ impl Tokens {
         }
     }
 
-    /// Whom the token stands for; using it makes it last.
+    /// Returns the token's user and extends the token's lifetime. Returns `None` if the token is
+    /// unknown or expired.
     pub fn user(&mut self, token: &str, now_ms: u64) -> Option<String> {
         self.forget_old(now_ms);
         let held = self.held.get_mut(token)?;
@@ -69,13 +74,14 @@ impl Tokens {
         Some(held.user.clone())
     }
 
+    /// Returns whether any token is still valid at `now_ms`.
     pub fn holds_any(&self, now_ms: u64) -> bool {
         self.ends.last().is_some_and(|(until, _)| *until > now_ms)
     }
 
     fn forget_old(&mut self, now_ms: u64) {
         while self.ends.first().is_some_and(|(until, _)| *until <= now_ms) {
-            let (_, token) = self.ends.pop_first().expect("there is a first");
+            let (_, token) = self.ends.pop_first().expect("the set is not empty");
             self.held.remove(&token);
         }
     }

@@ -7,19 +7,21 @@
 //!                                                               proposes SetClusterVersion(v, members)
 //! ```
 //!
-//! An older binary refuses a prepared data directory. So by the time the version is in the log, no member can be
-//! rolled back, and no older binary can miss the entry or meet a newer command. The entry names the members that had
-//! prepared and has no effect if another one was added in the meantime.
+//! An older binary refuses a prepared data directory. So by the time the version is in the log, no
+//! member can be rolled back, and no older binary can miss the entry or meet a newer command. The
+//! entry names the members that had prepared and has no effect if another one was added in the
+//! meantime.
 //!
-//! Preparing ends a member's rollback, so the coordinator first waits for a fresh report from every member: an open
-//! connection does not show that a process still runs.
+//! Preparing ends a member's rollback, so the coordinator first waits for a fresh report from every
+//! member: an open connection does not show that a process still runs.
 //!
-//! Nothing is replicated before that entry. A member that is rolled back during the exchange leaves the cluster at
-//! its old version, with some members prepared; finalizing again completes it.
+//! Nothing is replicated before that entry. A member that is rolled back during the exchange leaves
+//! the cluster at its old version, with some members prepared; finalizing again completes it.
 //!
-//! The coordinator is the member that the operator asks, or the root leader once all members have supported the
-//! version for `UpgradeConfig::finalize_after_ms`. The first members of a new cluster prepare at their first start
-//! (`boot`). Their initial state has version 1 all the same, because it must be equal on members of any release.
+//! The coordinator is the member that the operator asks, or the root leader once all members have
+//! supported the version for `UpgradeConfig::finalize_after_ms`. The first members of a new cluster
+//! prepare at their first start (`boot`). Their initial state has version 1 all the same, because
+//! it must be equal on members of any release.
 
 use super::action::{Answer, Token};
 use super::core::Core;
@@ -31,9 +33,10 @@ use crate::types::version::ClusterVersion;
 use crate::types::{ApiError, GroupId, NodeId, RootCommand};
 use std::collections::BTreeMap;
 
-/// Requests to finalize that may wait at once.
+/// Maximum number of pending requests to finalize.
 const WAITING_MAX: usize = 64;
-/// Members report once per election timeout. After this many without a report, a member is taken to hang.
+/// Members report once per election timeout. A member is considered unresponsive after this many
+/// timeouts without a report.
 const SILENT_ELECTIONS: u64 = 3;
 
 /// How this member takes part in upgrades.
@@ -61,15 +64,18 @@ impl Default for UpgradeConfig {
 pub struct UpgradeStatus {
     pub cluster_version: ClusterVersion,
     pub members: BTreeMap<NodeId, MemberVersion>,
-    /// `None` if nothing is to be finalized, a member lacks the new release, or a member holds the version.
+    /// `None` if nothing is to be finalized, a member lacks the new release, or a member holds the
+    /// version.
     pub finalizes_in_ms: Option<u64>,
 }
 
+/// One member's upgrade state, as seen by this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberVersion {
     pub is_connected: bool,
-    /// As of the last connection. `None` if there has been none since this member started.
+    /// The newest cluster version that the member supports, as of its last connection. `None` if it
+    /// has not connected since this member started.
     pub supported: Option<ClusterVersion>,
     /// The last report. Members send reports only while they support more than the cluster version.
     pub report: Option<VersionReport>,
@@ -88,23 +94,26 @@ impl MemberVersion {
 pub(super) struct Upgrade {
     /// The version that this member's data directory durably requires.
     pub prepared: ClusterVersion,
-    /// `is_connected` is not kept here.
+    /// The last known state of each peer. Its `is_connected` is not maintained.
     peers: BTreeMap<NodeId, MemberVersion>,
-    /// Since when every member is known to support what this one does, and none holds the version.
+    /// Since when every member is known to support this member's newest version, and no member has
+    /// set `hold`.
     all_upgraded_since_ms: Option<u64>,
     /// Operators' requests to finalize, with their deadlines.
     waiting: Vec<(Token, u64)>,
-    /// Since when the waiting requests need a report from every member. `None` once the members are asked to prepare.
+    /// Since when the waiting requests need a report from every member. `None` once the members are
+    /// asked to prepare.
     probing_since_ms: Option<u64>,
     /// When each peer's last report arrived.
     reported_at_ms: BTreeMap<NodeId, u64>,
     /// When reports and requests are sent again.
     resend_at_ms: u64,
-    /// The pending `SetClusterVersion`.
+    /// Sequence number of the pending `SetClusterVersion` proposal.
     proposal: Option<u64>,
 }
 
 impl Upgrade {
+    /// Creates the state of a member that has prepared only version 1.
     pub fn new() -> Upgrade {
         Upgrade {
             prepared: ClusterVersion::V1,
@@ -118,13 +127,15 @@ impl Upgrade {
         }
     }
 
+    /// Removes a pending request to finalize.
     pub fn cancel(&mut self, token: Token) {
         self.waiting.retain(|(waiting, _)| *waiting != token);
     }
 }
 
 impl Core {
-    /// The version that finalizing would set. `None` if the cluster has it.
+    /// Returns the version that finalizing would set, or `None` if the cluster already has that
+    /// version.
     fn upgrade_target(&self) -> Option<ClusterVersion> {
         Some(self.config.upgrade.supported).filter(|supported| *supported > self.root.version)
     }
@@ -150,6 +161,7 @@ impl Core {
         self.root.members.keys().map(|id| (*id, self.member_version(*id)))
     }
 
+    /// Returns the cluster version and each member's upgrade state.
     pub fn upgrade_status(&self) -> UpgradeStatus {
         let due_ms = self.automatic_due_ms();
         UpgradeStatus {
@@ -192,14 +204,14 @@ impl Core {
         Err(ApiError::ClusterVersionTooLow { needed, held_back_by })
     }
 
-    /// The newest version whose commands a peer may forward. The peer may have applied a version before this
-    /// member has, but not before this member has prepared for it.
+    /// The newest version whose commands a peer may forward. The peer may have applied a version
+    /// before this member has, but not before this member has prepared for it.
     pub(super) fn forwarded_version_max(&self) -> ClusterVersion {
         self.root.version.max(self.upgrade.prepared)
     }
 
-    /// Whether `to` can decode the message. The messages that negotiate a version depend on the peer's release,
-    /// all others on the cluster version.
+    /// Whether `to` can decode the message. The messages that negotiate a version depend on the
+    /// peer's release, all others on the cluster version.
     pub(super) fn may_send(&self, to: NodeId, message: &NodeMessage) -> bool {
         let needed = message.min_version();
         match message {
@@ -210,7 +222,7 @@ impl Core {
         }
     }
 
-    /// A handshake has shown what the peer supports.
+    /// Records the version that a peer reported in its handshake.
     pub(super) fn peer_supports(&mut self, peer: NodeId, supported: ClusterVersion) {
         let known = self.upgrade.peers.entry(peer).or_default();
         known.supported = Some(supported);
@@ -249,7 +261,8 @@ impl Core {
         }
     }
 
-    /// The operator's command. It prepares no member unless all of them can follow.
+    /// Handles the operator's request to finalize. No member prepares unless all members support
+    /// the new version.
     pub(super) fn finalize_upgrade(&mut self, token: Token) {
         let Some(target) = self.upgrade_target() else {
             return self.reply_upgrade_status(token);
@@ -281,7 +294,8 @@ impl Core {
         peers
     }
 
-    /// Starts the preparation once every member has reported, or refuses the waiting requests if one stays silent.
+    /// Starts the preparation once every member has reported, or refuses the waiting requests if
+    /// one stays silent.
     fn end_probe(&mut self) {
         let since_ms = self.upgrade.probing_since_ms.filter(|_| !self.upgrade.waiting.is_empty());
         let (Some(since_ms), Some(target)) = (since_ms, self.upgrade_target()) else { return };
@@ -307,7 +321,8 @@ impl Core {
         let Some(target) = self.upgrade_target() else { return };
         let now = self.now_ms;
         let is_member = self.root.members.contains_key(&self.config.node);
-        // The delay does not run during a hold: a restart that forgets the flag must not finalize at once.
+        // The delay does not run during a hold, so that a restart without the flag does not
+        // finalize immediately.
         let is_ready =
             |it: MemberVersion| it.supports(target) && !it.report.is_some_and(|it| it.hold);
         let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));
@@ -381,10 +396,10 @@ impl Core {
         let members = self.root.members.keys().copied().collect();
         let command = RootCommand::SetClusterVersion { version, members };
         self.upgrade.proposal =
-            Some(self.propose_inside(GroupId::ROOT, command, RequestKind::Proposal));
+            Some(self.propose_internal(GroupId::ROOT, command, RequestKind::Proposal));
     }
 
-    /// The membership or the cluster version has changed.
+    /// Updates the upgrade state after the membership or the cluster version has changed.
     pub(super) fn follow_version(&mut self) {
         self.upgrade.peers.retain(|id, _| !self.root.removed.contains(id));
         self.upgrade.reported_at_ms.retain(|id, _| !self.root.removed.contains(id));

@@ -1,9 +1,10 @@
-//! One client's stream of watches: a thin door to the group's hub.
+//! Watch streams: a thin wrapper around a group's watch hub.
 //!
-//! The hub decides everything; this file only takes the lock, wakes streams that have something
-//! to send, and cleans up when a client goes. A stream that is not read costs its bounded buffer.
+//! The hub makes all decisions. This module only takes the lock, wakes streams that have something
+//! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
+//! bounded buffer.
 
-use super::bell::{Bell, Ring, Woken};
+use super::bell::{WakeQueue, Wakeup, WakeBatch};
 use super::effect::Events;
 use super::handle::NodeHandle;
 use super::shared::{Shared, lock};
@@ -15,25 +16,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// What a stream is given at a time: enough to fill its connection, little enough that the lock
-/// is held for a moment.
+/// Maximum bytes taken from a stream's buffer at once: enough to fill the connection, while holding
+/// the lock only briefly.
 const TAKE_BYTES: usize = 1 << 20;
-/// Records of the feed read for lagging watchers in one pass: the applier waits for that long at
-/// worst.
+/// Maximum number of history records read for lagging watchers in one pass. This bounds how long
+/// the apply worker waits for the lock.
 const CATCH_UP_RECORDS: usize = 1_000;
-/// Watchers that are closed at a time.
+/// Maximum number of watchers closed per acquisition of the lock.
 const CLOSE_WATCHERS: usize = 1_000;
 
-/// The hub of a group and who is to be woken for which stream.
+/// A group's watch hub, and the waker of each stream.
 pub struct WatchRoom {
     hub: Hub,
-    wakers: BTreeMap<StreamId, (Option<Arc<Bell>>, Arc<Notify>)>,
+    wakers: BTreeMap<StreamId, (Option<Arc<WakeQueue>>, Arc<Notify>)>,
     catch_up_records: usize,
     /// Streams with one watcher each that does not count against the keyspace's limit.
     exempt: BTreeSet<StreamId>,
 }
 
 impl WatchRoom {
+    /// Creates a hub without streams, starting at `revision`.
     pub fn new(revision: i64, progress_interval_ms: u64) -> WatchRoom {
         WatchRoom {
             hub: Hub::new(revision, progress_interval_ms),
@@ -47,75 +49,84 @@ impl WatchRoom {
         self.hub.set_total_bytes_max(bytes);
         self
     }
-    /// Smaller bounds, for simulations: a stream's buffer, and the records of one pass.
+    /// Sets the size of a stream's buffer and the number of records per catch-up pass. The
+    /// simulator uses this to lower them.
     pub fn set_bounds(&mut self, buffer_bytes_max: usize, catch_up_records: usize) {
         self.hub.set_buffer_bytes_max(buffer_bytes_max);
         self.catch_up_records = catch_up_records;
     }
-    /// What watchers are told up to.
+    /// Returns the newest revision that was published to the hub.
     #[cfg(any(test, feature = "inside"))]
     pub fn revision(&self) -> i64 {
         self.hub.revision()
     }
+    /// Returns the number of watchers on all streams.
     pub fn watcher_count(&self) -> usize {
         self.hub.watcher_count()
     }
     pub(super) fn limited_watcher_count(&self) -> usize {
         self.watcher_count().saturating_sub(self.exempt.len())
     }
+    /// Returns the hub's statistics.
     pub fn counts(&self) -> HubCounts {
         self.hub.counts()
     }
 
-    /// Opens a stream under an id that is never used again, and tells who wakes its owner. Nobody may
-    /// have told the hub the time while there was none.
-    pub fn open(&mut self, id: StreamId, bell: Option<Arc<Bell>>, now_ms: u64) -> Arc<Notify> {
+    /// Opens a stream and returns its waker. `id` must never be reused. Also advances the hub's
+    /// clock, which is not ticked while there are no streams.
+    pub fn open(&mut self, id: StreamId, wake_queue: Option<Arc<WakeQueue>>, now_ms: u64) -> Arc<Notify> {
         self.hub.tick(now_ms);
         let waker = Arc::new(Notify::new());
         self.hub.open_stream(id);
-        self.wakers.insert(id, (bell, waker.clone()));
+        self.wakers.insert(id, (wake_queue, waker.clone()));
         waker
     }
+    /// Returns whether any stream is open.
     pub fn has_streams(&self) -> bool {
         !self.wakers.is_empty()
     }
-    /// Closes a stream, or a part of a large one; whether there is more to close.
+    /// Closes a stream, removing at most `CLOSE_WATCHERS` watchers per call. Returns whether more
+    /// remain.
     pub fn close(&mut self, id: StreamId) -> bool {
         self.wakers.remove(&id);
         self.exempt.remove(&id);
         self.hub.close_stream(id, CLOSE_WATCHERS)
     }
+    /// Creates a watcher on the stream.
     pub fn create(&mut self, id: StreamId, request: CreateRequest) {
         self.hub.create(id, request);
         self.wake();
     }
+    /// Cancels a watcher on the stream.
     pub fn cancel(&mut self, id: StreamId, watch_id: i64) {
         self.hub.cancel(id, watch_id);
         self.wake();
     }
+    /// Requests a progress notification on the stream.
     pub fn progress(&mut self, id: StreamId) {
         self.hub.request_progress(id);
         self.wake();
     }
-    /// Whether so much waits on the stream that its owner should take up no further request: each
-    /// is answered with a message, and a client may ask without reading.
+    /// Returns whether the stream's buffer is so full that its owner should stop accepting
+    /// requests. Each request adds a response, and a client may send requests without reading.
     pub fn is_full(&self, id: StreamId) -> bool {
         self.hub.is_full(id)
     }
-    /// The next things to send on a stream; nothing means that its owner is woken when there is.
+    /// Takes the next messages to send on a stream. If there are none, the stream's owner is woken
+    /// when there are.
     pub fn take(&mut self, id: StreamId, bytes_max: usize) -> Vec<WatchOut> {
         let out = self.hub.take(id, bytes_max);
         self.wake();
         out
     }
 
-    /// Whether any watcher wants previous values: the applier then adds them to the events. One that
-    /// comes too late for that reads them from the feed.
+    /// Returns whether any watcher wants previous values, in which case the applier adds them to
+    /// the events. A watcher that is created too late for that reads them from the history.
     pub fn wants_prev_kv(&self) -> bool {
         self.hub.wants_prev_kv()
     }
 
-    /// Hands on what has happened. `ready` says who is to be woken for it.
+    /// Passes new events to the hub without waking any stream. Call `ready` afterwards.
     pub fn publish(&mut self, new: Events) {
         if new.has_leapt {
             return self.hub.jump(new.revision);
@@ -125,19 +136,20 @@ impl WatchRoom {
         }
     }
 
-    /// Streams that have got something to send since this was last asked. To be woken without the
-    /// room's lock, if they are many: each of them wants it next.
-    pub fn ready(&mut self) -> Woken {
-        let mut woken = Woken::default();
+    /// Returns the wake-ups for streams that have received messages since the last call. If there
+    /// are many, deliver them after releasing the lock, because each woken stream needs that lock
+    /// next.
+    pub fn ready(&mut self) -> WakeBatch {
+        let mut woken = WakeBatch::default();
         let ready = self.hub.take_ready();
-        for (bell, stream) in ready.iter().filter_map(|stream| self.wakers.get(stream)) {
-            woken.add(bell.as_ref(), Ring::Stream(stream.clone()));
+        for (wake_queue, stream) in ready.iter().filter_map(|stream| self.wakers.get(stream)) {
+            woken.add(wake_queue.as_ref(), Wakeup::Stream(stream.clone()));
         }
         woken
     }
 
-    /// Progress that is due, and watchers that read the past. True when there is more to read at
-    /// once.
+    /// Sends due progress notifications and runs one catch-up pass for lagging watchers. Returns
+    /// true if another pass is needed immediately.
     pub fn upkeep(&mut self, view: &KeyspaceView, now_ms: u64) -> Result<bool, ReadError> {
         self.hub.tick(now_ms);
         let more = self.hub.has_unsynced()
@@ -150,6 +162,7 @@ impl WatchRoom {
         self.ready().wake();
     }
 
+    /// Wakes every stream, so that it notices a shutdown or a closed keyspace.
     pub fn wake_all(&self) {
         for (_, waker) in self.wakers.values() {
             waker.notify_one();
@@ -157,14 +170,16 @@ impl WatchRoom {
     }
 }
 
-/// Lets a group's lagging watchers read on: one pass here, the others in the lane of long reads.
+/// Lets a group's lagging watchers catch up. Runs one pass on this thread, and any further passes
+/// on the long-read worker.
 pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
     if pass(shared, &slot) && claim(&slot) {
         let shared = shared.clone();
         shared.clone().lanes.add(
             slot.group,
             Box::new(move || {
-                // Before the pass: who lags from now on begins anew.
+                // Clear the flag before the pass, so that a watcher that falls behind from now on
+                // can start a new job.
                 slot.is_catching_up.store(false, Ordering::Release);
                 !(pass(&shared, &slot) && claim(&slot))
             }),
@@ -172,12 +187,12 @@ pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
     }
 }
 
-/// Whether nobody else sees to the group's lagging watchers.
+/// Claims the group's catch-up job. Returns false if one is already queued.
 fn claim(slot: &GroupSlot) -> bool {
     !slot.is_catching_up.swap(true, Ordering::AcqRel)
 }
 
-/// One pass of upkeep; whether there is more to read at once.
+/// Runs one maintenance pass, and returns whether another is needed immediately.
 fn pass(shared: &Arc<Shared>, slot: &GroupSlot) -> bool {
     let now_ms = shared.io.clock.now().0 / 1_000_000;
     let view = slot.view();
@@ -188,13 +203,13 @@ fn pass(shared: &Arc<Shared>, slot: &GroupSlot) -> bool {
     })
 }
 
-/// See the module's documentation. Dropping it cancels its watchers.
+/// One client's watch stream on a keyspace. Dropping it cancels its watchers.
 pub struct WatchStream {
     shared: Arc<Shared>,
     slot: Arc<GroupSlot>,
     id: StreamId,
     waker: Arc<Notify>,
-    /// `WatchRoom::is_full`, when the room was last asked for anything.
+    /// The result of `WatchRoom::is_full`, as of this stream's last access to the hub.
     is_full: AtomicBool,
 }
 
@@ -202,62 +217,68 @@ impl WatchStream {
     pub(super) fn open(
         shared: Arc<Shared>,
         slot: Arc<GroupSlot>,
-        bell: Option<Arc<Bell>>,
+        wake_queue: Option<Arc<WakeQueue>>,
     ) -> WatchStream {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let id = StreamId(NEXT.fetch_add(1, Ordering::Relaxed));
         let now_ms = shared.io.clock.now().0 / 1_000_000;
-        let waker = lock(&slot.watches).open(id, bell, now_ms);
+        let waker = lock(&slot.watches).open(id, wake_queue, now_ms);
         lock(&shared.watched).insert(slot.group, slot.clone());
         shared.upkeep.notify_one();
         WatchStream { shared, slot, id, waker, is_full: AtomicBool::new(false) }
     }
 
-    fn with_room<T>(&self, act: impl FnOnce(&mut WatchRoom) -> T) -> T {
-        let mut room = lock(&self.slot.watches);
-        let told = act(&mut room);
-        self.is_full.store(room.is_full(self.id), Ordering::Relaxed);
-        told
+    fn with_hub<T>(&self, act: impl FnOnce(&mut WatchRoom) -> T) -> T {
+        let mut hub = lock(&self.slot.watches);
+        let result = act(&mut hub);
+        self.is_full.store(hub.is_full(self.id), Ordering::Relaxed);
+        result
     }
 
-    /// A watcher, from what is applied here on or from the past. What became of it comes with
-    /// `next`.
+    /// Creates a watcher that starts at the current or a past revision. The confirmation or error
+    /// arrives through `next`.
     pub fn create(&self, request: CreateRequest) {
         let past = request.start_revision > 0;
-        self.with_room(|room| room.create(self.id, request));
+        self.with_hub(|hub| hub.create(self.id, request));
         if past {
-            // At once, instead of waiting for the upkeep.
+            // Start catching up now, instead of waiting for the periodic maintenance.
             catch_up(&self.shared, self.slot.clone());
         }
     }
-    /// Keeps the stream's one watcher from counting against the keyspace's limit: it is an administrator's.
+    /// Exempts the stream's single watcher from the keyspace's watcher limit. For administrative
+    /// streams.
     pub fn exempt_from_limit(&self) {
-        self.with_room(|room| room.exempt.insert(self.id));
+        self.with_hub(|hub| hub.exempt.insert(self.id));
     }
+    /// Cancels a watcher. The confirmation arrives through `next`.
     pub fn cancel(&self, watch_id: i64) {
-        self.with_room(|room| room.cancel(self.id, watch_id));
+        self.with_hub(|hub| hub.cancel(self.id, watch_id));
     }
-    /// Whether to send before the next request is taken up. See `WatchRoom::is_full`.
+    /// Returns whether the caller should send buffered messages before accepting another request.
+    /// See `WatchRoom::is_full`.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
-    /// Asks for one progress message for the whole stream; none comes while a watcher lags.
+    /// Requests one progress notification for the whole stream. None is sent while a watcher is
+    /// lagging.
     pub fn progress(&self) {
-        self.with_room(|room| room.progress(self.id));
+        self.with_hub(|hub| hub.progress(self.id));
     }
 
-    /// What there is to send at this moment, in order; nothing if there is nothing.
+    /// Takes the messages that are ready to send, in order, without waiting.
     pub fn said(&self) -> Vec<WatchOut> {
-        self.with_room(|room| room.take(self.id, TAKE_BYTES))
+        self.with_hub(|hub| hub.take(self.id, TAKE_BYTES))
     }
 
-    /// The next things to send, in order, never empty; `None` when the member or the keyspace stops.
+    /// Waits for the next messages to send, and returns at least one. Returns `None` once the
+    /// member stops or the keyspace is closed.
     pub async fn next(&self) -> Option<Vec<WatchOut>> {
         loop {
             if self.shared.is_stopping() || self.slot.is_closed() {
                 return None;
             }
-            // Whatever is left or comes after a taking has notified again.
+            // No wake-up is lost: the hub notifies again if messages remain after a take or arrive
+            // later.
             self.waker.notified().await;
             let out = self.said();
             if !out.is_empty() {
@@ -269,6 +290,6 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        while self.with_room(|room| room.close(self.id)) {}
+        while self.with_hub(|hub| hub.close(self.id)) {}
     }
 }

@@ -1,23 +1,25 @@
 //! Bounds the age of the store file, so that a copy of it is a recent backup.
 //!
-//! The age is the time since the oldest entry that the file lacks was applied. Its limit includes the time that the
-//! checkpoint takes:
+//! The age is the time since the oldest entry that the file lacks was applied. Its limit includes
+//! the time that the checkpoint takes:
 //!
 //! ```text
 //!  oldest entry applied        checkpoint begins     pacing ends                  deadline
 //!  |---------------------------|------- paced -------|-- expected work -- margin --|
 //! ```
 //!
-//! The limit is the base (one second) for up to `ENTRIES_PER_BASE` entries and grows with their number to five times
-//! that. Under heavy load a later checkpoint writes each changed page once for more changes.
+//! The limit is the base (one second) for up to `ENTRIES_PER_BASE` entries and grows with their
+//! number to five times that. Under heavy load a later checkpoint writes each changed page once for
+//! more changes.
 
 use crate::btree::PageHold;
 use std::collections::VecDeque;
 
-/// 1,000 writes a second, and a quarter more for uneven arrival.
+/// Number of entries covered by the base limit: 1,000 writes a second, plus a quarter for uneven
+/// arrival.
 const ENTRIES_PER_BASE: u64 = 1_250;
 const BASES_MAX: u64 = 5;
-/// A paced checkpoint works for one part in this many of its time (see `shell`).
+/// A paced checkpoint takes this many times as long as an unpaced one (see `shell`).
 const PACED_SLOWDOWN: u64 = 4;
 
 /// Applied entries that are not in the file yet.
@@ -29,7 +31,7 @@ struct Backlog {
 
 #[derive(Clone, Copy, Debug)]
 struct Running {
-    /// `None` if the checkpoint saves no entry.
+    /// `None` if the checkpoint includes no new entries.
     backlog: Option<Backlog>,
     began_ms: u64,
     unpaced_ms: Option<u64>,
@@ -46,12 +48,14 @@ pub(super) struct FileAge {
 }
 
 impl FileAge {
+    /// Records that `entries` more entries were applied at `now_ms`.
     pub fn applied(&mut self, now_ms: u64, entries: u64) {
         if entries > 0 {
             self.waiting.get_or_insert(Backlog { since_ms: now_ms, entries: 0 }).entries += entries;
         }
     }
 
+    /// Records the start of a checkpoint that covers all entries applied so far.
     pub fn checkpoint_began(&mut self, now_ms: u64) {
         let backlog = self.waiting.take();
         self.running = Some(Running { backlog, began_ms: now_ms, unpaced_ms: None });
@@ -64,6 +68,7 @@ impl FileAge {
         }
     }
 
+    /// Records the end of the running checkpoint, and estimates its unpaced duration.
     pub fn checkpoint_ended(&mut self, now_ms: u64) {
         let Some(Running { began_ms, unpaced_ms, .. }) = self.running.take() else { return };
         let unpaced_ms = unpaced_ms.unwrap_or(now_ms);
@@ -83,7 +88,8 @@ impl FileAge {
         Some(self.unpaced_at_ms(waiting, base_ms).saturating_sub(base_ms / 4))
     }
 
-    /// When the running checkpoint must go at full speed. `None` if it does already, or has no deadline.
+    /// When the running checkpoint must go at full speed. `None` if it does already, or has no
+    /// deadline.
     pub fn end_pacing_at_ms(&self, base_ms: u64) -> Option<u64> {
         let running = self.running.filter(|running| running.unpaced_ms.is_none())?;
         let own = running.backlog.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
@@ -92,6 +98,7 @@ impl FileAge {
         own.into_iter().chain(next.map(|at| at.saturating_sub(self.work_ms))).min()
     }
 
+    /// Returns whether a checkpoint is running at full speed.
     pub fn is_unpaced(&self) -> bool {
         self.running.is_some_and(|running| running.unpaced_ms.is_some())
     }
@@ -104,12 +111,14 @@ impl FileAge {
     }
 }
 
-/// How long a copy of the file may take: this long, and as long as reading the file at the rate below.
+/// Time allowed for copying the store file, in addition to the time to read it at
+/// `COPY_BYTES_PER_MS`.
 const COPY_MS: u64 = 5_000;
 const COPY_BYTES_PER_MS: u64 = 50_000;
 
-/// Keeps the pages of recent checkpoints from being reused. A program that copies the file reads the meta pages
-/// first, so its copy is complete if the pages of that checkpoint stay unchanged until it ends.
+/// Keeps the pages of recent checkpoints from being reused. A program that copies the file reads
+/// the meta pages first, so its copy is complete if the pages of that checkpoint stay unchanged
+/// until it ends.
 #[derive(Debug, Default)]
 pub(super) struct CopyWindow {
     /// Oldest first.
@@ -120,7 +129,8 @@ pub(super) struct CopyWindow {
 #[derive(Debug)]
 struct Held {
     _pages: PageHold,
-    /// When the checkpoint was taken, and what it wrote: about as much as it freed.
+    /// When the checkpoint became durable. `bytes` is how much it wrote, which is about as much as
+    /// it freed.
     at_ms: u64,
     bytes: u64,
 }
@@ -132,7 +142,8 @@ impl CopyWindow {
         self.bytes += written_bytes;
     }
 
-    /// Releases the checkpoints that were superseded long enough ago, and the oldest ones beyond `bytes_max`.
+    /// Releases the checkpoints that were superseded long enough ago, and the oldest ones beyond
+    /// `bytes_max`.
     pub fn expire(&mut self, now_ms: u64, file_bytes: u64, bytes_max: u64) {
         let window_ms = COPY_MS + file_bytes / COPY_BYTES_PER_MS;
         while let Some(oldest) = self.holds.front() {

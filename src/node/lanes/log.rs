@@ -1,6 +1,6 @@
-//! The lane of the log: batches and reads in the order in which they were asked for, and its upkeep
-//! while nothing else waits. A batch that finds no room waits, with all jobs behind it, and is tried again with
-//! the next `LogJob::Measure`.
+//! The WAL worker. It runs writes and reads in submission order, and does maintenance while its
+//! queue is empty. A batch that does not fit on the disk blocks the queue, and is retried at the
+//! next `LogJob::Measure`.
 
 use crate::multiraft::turn::{BatchId, LogRead, WalBatch};
 use crate::node::action::Action;
@@ -8,66 +8,74 @@ use crate::types::StorageError;
 use crate::wal::Wal;
 use std::collections::VecDeque;
 
+/// A job for the WAL worker.
 #[derive(Debug)]
 pub enum LogJob {
     Write(WalBatch),
-    /// Follows its write by itself.
+    /// Syncs a batch. The worker queues this itself after each write.
     Sync(BatchId),
     Read(LogRead),
-    /// Ends in `Action::WalMeasured`. A WAL that `is_short` of space first gives up spare segments.
+    /// Measures the free space and reports it with `Action::WalMeasured`. If `is_short` is set,
+    /// spare segments are deleted first.
     Measure {
         is_short: bool,
     },
 }
 
-/// What a step of the upkeep has come to.
+/// The result of one WAL maintenance step.
 #[derive(Debug)]
 pub enum Tidied {
     More,
     Done,
-    /// A full disk is no reason to stop before a write needs the room.
+    /// There is no space for a spare segment. This is not fatal, because no write needs the space
+    /// yet.
     NoRoom(StorageError),
 }
 
-/// See the module's documentation.
+/// The WAL worker: the WAL and its queue of jobs.
 #[derive(Debug)]
 pub struct LogLane {
     pub wal: Wal,
     jobs: VecDeque<LogJob>,
     needs_upkeep: bool,
-    /// The first job is a batch that has found no room.
+    /// Whether the first job is a batch that did not fit on the disk.
     is_blocked: bool,
-    /// What was free when a spare segment last found no room.
-    lacked_at: Option<u64>,
+    /// The free bytes at the time when preallocating a spare segment last failed.
+    free_at_failure: Option<u64>,
 }
 
 impl LogLane {
+    /// Creates a worker for `wal` with an empty queue.
     pub fn new(wal: Wal) -> LogLane {
-        // A start leaves work to the upkeep.
+        // Opening the WAL leaves some maintenance to do.
         LogLane {
             wal,
             jobs: VecDeque::new(),
             needs_upkeep: true,
             is_blocked: false,
-            lacked_at: None,
+            free_at_failure: None,
         }
     }
 
+    /// Queues a job. A `Measure` job also retries a batch that is waiting for disk space.
     pub fn add(&mut self, job: LogJob) {
         self.is_blocked &= !matches!(job, LogJob::Measure { .. });
         self.jobs.push_back(job);
     }
 
+    /// Returns the job that `step` would run, or `None` if the worker is idle or blocked.
     pub fn next(&self) -> Option<&LogJob> {
         self.jobs.front().filter(|_| !self.is_blocked)
     }
 
+    /// Returns the number of queued jobs.
     #[cfg(any(test, feature = "inside"))]
     pub fn waiting(&self) -> usize {
         self.jobs.len()
     }
 
-    /// Does the next job. What the core is to be told, if that is over.
+    /// Runs the next job, and returns the action that reports its result to the core, if there is
+    /// one.
     pub fn step(&mut self) -> Result<Option<Action>, StorageError> {
         if self.is_blocked {
             return Ok(None);
@@ -100,28 +108,29 @@ impl LogLane {
                 if is_short {
                     self.wal.shed_spares()?;
                 }
-                // A spare that found no room may fit now.
+                // If space has been freed since preallocation failed, try again.
                 let space = self.wal.space();
                 self.needs_upkeep |=
-                    self.lacked_at.take_if(|free| space.free_bytes > *free).is_some();
+                    self.free_at_failure.take_if(|free| space.free_bytes > *free).is_some();
                 Some(Action::WalMeasured { space, is_blocked: false })
             }
         })
     }
 
+    /// Returns whether maintenance is pending and the queue is empty.
     pub fn needs_upkeep(&self) -> bool {
         self.needs_upkeep && self.jobs.is_empty()
     }
 
-    /// A bounded step of the upkeep: segments are zero-filled ahead of need, old ones given up.
+    /// Runs one bounded maintenance step, which zero-fills future segments or deletes old ones.
     pub fn tidy(&mut self) -> Result<Tidied, StorageError> {
         match self.wal.prepare_spare() {
             Ok(true) => return Ok(Tidied::More),
             Ok(false) => self.needs_upkeep = false,
-            // Unless it was a write that failed: the log is over then.
+            // Running out of space is harmless, unless a failed write has made the WAL unusable.
             Err(error) if error.is_no_space() && self.wal.is_usable() => {
                 self.needs_upkeep = false;
-                self.lacked_at = Some(self.wal.space().free_bytes);
+                self.free_at_failure = Some(self.wal.space().free_bytes);
                 return Ok(Tidied::NoRoom(error));
             }
             Err(error) => return Err(error),

@@ -1,22 +1,23 @@
-//! The lane of long reads: ranges over many keys, hashes over a history, answers too long to be held,
-//! watchers that read the past.
+//! The long-read worker. It runs large ranges, hashes of the history, responses too large to
+//! buffer, and watchers that catch up from past revisions.
 //!
 //! ```text
-//! request ─► its thread: a moment's work ─► answer
-//!                   └─ more ─► a place (in order) ─► turns in the lane ─► answer, piece by piece
+//! request ─► client thread: one time slice ─► response
+//!                 └─ unfinished ─► permit (FIFO) ─► time slices on the worker ─► chunked response
 //! ```
 //!
-//! What a thread that serves clients can do within a moment it does itself. The rest goes on here,
-//! on a thread of its own, where every job has a turn of about half a millisecond after every other:
-//! leases, health, watches and small requests do not notice how many there are, and a long range does
-//! not hold up a shorter one. A keyspace with many jobs gets no more turns than one with a single job.
+//! A client thread runs short reads itself. Longer ones continue on this worker's thread,
+//! round-robin in slices of about 0.5 ms. So they do not delay leases, health checks, watches or
+//! small requests, and a long range does not block a shorter one. A keyspace with many jobs gets no
+//! more slices than a keyspace with one.
 //!
-//! Bounds: `LONG_READS_MAX` answers are under way at once and `LONG_READS_WAITING_MAX` wait for a
-//! place, for `PLACE_WAIT` at most; beyond that it is "too many requests". When a client stalls or
-//! takes too long (`Patience`), its answer releases its place and its pages: it is suspended if it can
-//! continue in a later view, and abandoned otherwise. Orders made in memory share `ORDER_BYTES_MAX`.
+//! Limits: `LONG_READS_MAX` reads run at once, and `LONG_READS_WAITING_MAX` more wait up to
+//! `PERMIT_WAIT` for a permit. Others fail with "too many requests". If a client stalls or takes
+//! too long (`Patience`), its read releases the permit and the pinned pages. The read is suspended
+//! if it can resume in a later view, and aborted otherwise. In-memory sorts share a budget of
+//! `ORDER_BYTES_MAX`.
 //!
-//! It knows nothing of what is read, or how answers are written.
+//! This module does not know what the jobs read or how responses are encoded.
 
 use crate::io::{Disk, Mono, biased_select, until, yield_now};
 use crate::node::handle::NodeHandle;
@@ -33,44 +34,46 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Steps of one turn, each about half a microsecond.
+/// Number of steps in one time slice. A step takes about 0.5 µs.
 pub const TURN_STEPS: usize = 1_000;
-/// How long a read waits for its place.
-const PLACE_WAIT: Duration = Duration::from_secs(10);
+/// Maximum time that a long read waits for a permit.
+const PERMIT_WAIT: Duration = Duration::from_secs(10);
 
-/// How long something pinned is kept for a client.
+/// Timeouts for keeping a view pinned for a slow client.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
-    /// While the client takes nothing.
+    /// Maximum time without the client reading anything.
     idle: Duration,
-    /// The same while others wait for its place.
-    idle_while_wanted: Duration,
-    /// Altogether.
-    whole: Duration,
+    /// Replaces `idle` while other reads are waiting for a permit.
+    idle_while_contended: Duration,
+    /// Maximum total time.
+    total: Duration,
 }
 
 impl Patience {
+    /// Timeouts for ordinary responses.
     pub const ANSWER: Patience = Patience {
         idle: Duration::from_secs(60),
-        idle_while_wanted: Duration::from_secs(2),
-        whole: Duration::from_secs(10 * 60),
+        idle_while_contended: Duration::from_secs(2),
+        total: Duration::from_secs(10 * 60),
     };
-    /// Whoever takes a backup may have a slow disk, and writes it anew when it was not whole.
+    /// Longer timeouts for backups, because the client may have a slow disk and must start over if
+    /// the stream is cut.
     pub const BACKUP: Patience = Patience {
         idle: Duration::from_secs(60),
-        idle_while_wanted: Duration::from_secs(30),
-        whole: Duration::from_secs(6 * 60 * 60),
+        idle_while_contended: Duration::from_secs(30),
+        total: Duration::from_secs(6 * 60 * 60),
     };
 }
 
-/// Does a turn's work; true when there is no more.
+/// A job that runs one time slice per call, and returns true when it is finished.
 pub type Job = Box<dyn FnMut() -> bool + Send>;
 
 #[derive(Default)]
 struct Queue {
-    /// Keyspaces in the order of their turns, and the same for the jobs of each.
+    /// Each keyspace's queue of jobs. Both the keyspaces and their jobs are served round-robin.
     jobs: VecDeque<(GroupId, VecDeque<Job>)>,
-    /// The member stops: nothing is taken any more.
+    /// Set when the member stops. New jobs are then dropped.
     is_closed: bool,
 }
 
@@ -84,7 +87,7 @@ impl Queue {
 
     fn pop(&mut self) -> Option<(GroupId, Job)> {
         let (group, mut jobs) = self.jobs.pop_front()?;
-        let job = jobs.pop_front().expect("who has no job has no turn");
+        let job = jobs.pop_front().expect("a queued keyspace has a job");
         if !jobs.is_empty() {
             self.jobs.push_back((group, jobs));
         }
@@ -92,23 +95,23 @@ impl Queue {
     }
 }
 
-/// See the module's documentation.
+/// The long-read worker's queue, permits and pinned responses.
 pub struct Lanes {
     queue: Mutex<Queue>,
     filled: Notify,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     waiting: AtomicUsize,
     order_bytes: AtomicUsize,
-    lent: Mutex<Vec<Weak<dyn LetGo>>>,
+    lent: Mutex<Vec<Weak<dyn Expire>>>,
     pub counters: LaneCounters,
 }
 
-/// For metrics; they only grow.
+/// Monotonic counters of the long-read worker, for metrics.
 #[derive(Debug, Default)]
 pub struct LaneCounters {
     pub turns: AtomicU64,
     pub refused: AtomicU64,
-    /// Answers that nobody took.
+    /// Number of responses aborted because the client did not read them in time.
     pub abandoned: AtomicU64,
 }
 
@@ -117,7 +120,7 @@ impl Default for Lanes {
         Lanes {
             queue: Mutex::default(),
             filled: Notify::new(),
-            places: Arc::new(Semaphore::new(LONG_READS_MAX)),
+            permits: Arc::new(Semaphore::new(LONG_READS_MAX)),
             waiting: AtomicUsize::new(0),
             order_bytes: AtomicUsize::new(0),
             lent: Mutex::default(),
@@ -127,12 +130,13 @@ impl Default for Lanes {
 }
 
 impl Lanes {
-    /// Long reads under way, and those that wait for a place.
+    /// Returns the number of running long reads and the number waiting for a permit.
     pub fn now(&self) -> (usize, usize) {
-        let free = self.places.available_permits();
+        let free = self.permits.available_permits();
         (LONG_READS_MAX - free, self.waiting.load(Ordering::Relaxed))
     }
 
+    /// Queues a job for the group. The job is dropped if the member has stopped.
     pub fn add(&self, group: GroupId, job: Job) {
         let mut queue = lock(&self.queue);
         if !queue.is_closed {
@@ -142,25 +146,26 @@ impl Lanes {
         }
     }
 
-    /// Whether anything is kept for clients, or was until a moment ago.
+    /// Returns whether any response is held for a client, or was at the last `let_go`.
     pub fn has_lent(&self) -> bool {
         !lock(&self.lent).is_empty()
     }
 
-    /// Lets go of what nobody takes. Called now and then.
+    /// Suspends or aborts the responses whose clients have exceeded their timeouts. Called
+    /// periodically.
     pub fn let_go(&self, now: Mono) {
         let lent: Vec<_> = {
             let mut lent = lock(&self.lent);
             lent.retain(|lent| lent.strong_count() > 0);
             lent.iter().filter_map(Weak::upgrade).collect()
         };
-        let is_wanted = self.waiting.load(Ordering::Relaxed) > 0;
-        let abandoned = lent.iter().filter(|lent| lent.let_go(now, is_wanted)).count();
+        let is_contended = self.waiting.load(Ordering::Relaxed) > 0;
+        let abandoned = lent.iter().filter(|lent| lent.let_go(now, is_contended)).count();
         self.counters.abandoned.fetch_add(abandoned as u64, Ordering::Relaxed);
     }
 }
 
-/// Runs the jobs, a turn each in order, until the member stops.
+/// Runs the jobs round-robin, one time slice each, until the member stops.
 pub async fn run(shared: Arc<Shared>) {
     let lanes = &shared.lanes;
     while !shared.is_stopping() {
@@ -176,7 +181,7 @@ pub async fn run(shared: Arc<Shared>) {
         if !job() {
             lock(&lanes.queue).push(group, job);
         }
-        // In a simulated world everything runs on this thread.
+        // Yield, because in the simulator all tasks share this thread.
         yield_now().await;
     }
     let jobs = {
@@ -184,20 +189,21 @@ pub async fn run(shared: Arc<Shared>) {
         queue.is_closed = true;
         std::mem::take(&mut queue.jobs)
     };
-    // Whoever waits for them hears that the member stops.
+    // Dropping the jobs fails their futures with `ApiError::Stopped`.
     drop(jobs);
 }
 
-/// A place among the long reads, until it is dropped.
+/// A permit to run one long read. Dropping it releases the permit.
 pub struct Place {
     shared: Arc<Shared>,
-    /// The member's, and of a further keyspace its own.
+    /// The member-wide permit and, for a named keyspace, the keyspace's own.
     _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     order_bytes: usize,
 }
 
 impl Place {
-    /// Says what the read's orders take in memory; refuses what does not fit into that for all.
+    /// Records how much memory this read uses for sorting. Fails if all reads together then exceed
+    /// `ORDER_BYTES_MAX`.
     pub fn set_order_bytes(&mut self, bytes: usize) -> Result<(), ApiError> {
         if bytes == self.order_bytes {
             return Ok(());
@@ -222,40 +228,41 @@ impl Drop for Place {
 }
 
 impl NodeHandle {
-    /// Waits for a place among the long reads, in order.
+    /// Waits for a permit to run a long read. Permits are granted in FIFO order.
     pub async fn place(&self) -> Result<Place, ApiError> {
         let lanes = &self.shared.lanes;
         let refused = || {
             lanes.counters.refused.fetch_add(1, Ordering::Relaxed);
             ApiError::TooManyRequests
         };
-        let own = self.own_place().await?;
+        let own = self.keyspace_permit().await?;
         let place =
             |permit| Place { shared: self.shared.clone(), _permits: (permit, own), order_bytes: 0 };
-        if let Ok(permit) = lanes.places.clone().try_acquire_owned() {
+        if let Ok(permit) = lanes.permits.clone().try_acquire_owned() {
             return Ok(place(permit));
         }
         lanes.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waits(&lanes.waiting);
+        let _waiting = WaitingGuard(&lanes.waiting);
         if lanes.waiting.load(Ordering::Relaxed) > LONG_READS_WAITING_MAX {
             return Err(refused());
         }
         let clock = &self.shared.io.clock;
-        let permit = lanes.places.clone().acquire_owned();
-        match until(&**clock, clock.now() + PLACE_WAIT, permit).await {
+        let permit = lanes.permits.clone().acquire_owned();
+        match until(&**clock, clock.now() + PERMIT_WAIT, permit).await {
             Some(Ok(permit)) => Ok(place(permit)),
             Some(Err(_)) => Err(ApiError::Stopped),
             None => Err(refused()),
         }
     }
 
-    /// A further keyspace waits for its own reads first.
-    async fn own_place(&self) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+    /// Waits for one of a named keyspace's own long-read permits. Returns `None` for the default
+    /// keyspace.
+    async fn keyspace_permit(&self) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
         let Some(share) = self.share() else { return Ok(None) };
         let refused = || share.refuse(ApiError::TooManyRequests);
-        let _waiting = share.to_read.try_acquire().map_err(|_| refused())?;
-        let (clock, permit) = (&self.shared.io.clock, share.reading.clone().acquire_owned());
-        until(&**clock, clock.now() + PLACE_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
+        let _waiting = share.read_queue_permits.try_acquire().map_err(|_| refused())?;
+        let (clock, permit) = (&self.shared.io.clock, share.read_permits.clone().acquire_owned());
+        until(&**clock, clock.now() + PERMIT_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
     }
 
     /// The member's disk, for work that runs in `in_turns`.
@@ -263,8 +270,9 @@ impl NodeHandle {
         self.shared.io.disk.clone()
     }
 
-    /// Does `work` in the lane, a turn at a time, until it gives something: from now on, whether or not
-    /// the future is waited for. Dropping it ends the work before its next turn.
+    /// Calls `work` on the long-read worker, once per time slice, until it returns a value. The
+    /// work starts without the future being polled, and dropping the future cancels it before the
+    /// next slice.
     pub fn in_turns<T: Send + 'static>(
         &self,
         mut work: impl FnMut() -> Option<T> + Send + 'static,
@@ -287,12 +295,14 @@ impl NodeHandle {
         InTurns(receiver)
     }
 
-    /// Keeps something for a client that takes its answer piece by piece.
+    /// Holds `what` between the chunks of a streamed response, and drops it if the client exceeds
+    /// the timeouts.
     pub fn lend<T: Send + 'static>(&self, what: T, patience: Patience) -> Lent<T> {
         self.lend_suspendable(what, patience, |_| None)
     }
 
-    /// Like `lend`. When the patience ends, `suspend` makes a form that pins nothing, and that is kept without a limit.
+    /// Like `lend`, but on a timeout `suspend` converts the value to a form that pins nothing,
+    /// which is then kept indefinitely.
     pub fn lend_suspendable<T: Send + 'static>(
         &self,
         what: T,
@@ -300,7 +310,7 @@ impl NodeHandle {
         suspend: fn(T) -> Option<T>,
     ) -> Lent<T> {
         let now = self.now();
-        let queue = self.share().map(|share| share.to_read.clone());
+        let queue = self.share().map(|share| share.read_queue_permits.clone());
         let kept =
             Kept { what: Some(what), patience, suspend, queue, began: Some(now), touched: now };
         let lent = Arc::new(Mutex::new(kept));
@@ -311,7 +321,7 @@ impl NodeHandle {
     }
 }
 
-/// What work in the lane will give.
+/// The future result of `NodeHandle::in_turns`.
 pub struct InTurns<T>(oneshot::Receiver<T>);
 
 impl<T> Future for InTurns<T> {
@@ -321,23 +331,24 @@ impl<T> Future for InTurns<T> {
     }
 }
 
-/// One of those that wait for a place, until it is dropped.
-struct Waits<'a>(&'a AtomicUsize);
+/// A guard that counts one read as waiting for a permit until it is dropped.
+struct WaitingGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Waits<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Something kept for a client: there for as long as the client goes on taking.
+/// The state of a streamed response, held for as long as the client keeps reading.
 pub struct Lent<T>(Arc<Mutex<Kept<T>>>);
 
 struct Kept<T> {
     what: Option<T>,
     patience: Patience,
     suspend: fn(T) -> Option<T>,
-    /// Of a named keyspace: a permit is taken by each read that waits for one of the keyspace's places.
+    /// For a named keyspace, the semaphore that counts the reads waiting for one of the keyspace's
+    /// own permits.
     queue: Option<Arc<Semaphore>>,
     /// Since when `what` pins its state; `None` while it is suspended.
     began: Option<Mono>,
@@ -345,11 +356,12 @@ struct Kept<T> {
 }
 
 impl<T> Lent<T> {
-    /// Takes it out, to go on with it. `None` once it was let go of.
+    /// Takes the value out to produce the next chunk. Returns `None` if it was dropped after a
+    /// timeout.
     pub fn take(&self) -> Option<T> {
         lock(&self.0).what.take()
     }
-    /// Puts it back until the client wants more.
+    /// Puts the value back until the client asks for more, and restarts the idle timeout.
     pub fn put(&self, what: T, now: Mono) {
         let mut kept = lock(&self.0);
         (kept.what, kept.touched) = (Some(what), now);
@@ -357,21 +369,21 @@ impl<T> Lent<T> {
     }
 }
 
-trait LetGo: Send + Sync {
-    /// True if an answer was abandoned.
-    fn let_go(&self, now: Mono, is_wanted: bool) -> bool;
+trait Expire: Send + Sync {
+    /// Suspends or drops the value if it has timed out. Returns true if the response was aborted.
+    fn let_go(&self, now: Mono, is_contended: bool) -> bool;
 }
 
-impl<T: Send> LetGo for Mutex<Kept<T>> {
-    fn let_go(&self, now: Mono, is_wanted: bool) -> bool {
+impl<T: Send> Expire for Mutex<Kept<T>> {
+    fn let_go(&self, now: Mono, is_contended: bool) -> bool {
         let mut kept = lock(self);
         let Some(began) = kept.began else { return false };
-        let Patience { idle, idle_while_wanted, whole } = kept.patience;
+        let Patience { idle, idle_while_contended, total } = kept.patience;
         let has_queue =
             kept.queue.as_ref().is_some_and(|it| it.available_permits() < WAITING_READS_MAX);
-        let idle = if is_wanted || has_queue { idle_while_wanted } else { idle };
-        let is_over = now.since(kept.touched) > idle || now.since(began) > whole;
-        let Some(what) = kept.what.take_if(|_| is_over) else { return false };
+        let idle = if is_contended || has_queue { idle_while_contended } else { idle };
+        let is_expired = now.since(kept.touched) > idle || now.since(began) > total;
+        let Some(what) = kept.what.take_if(|_| is_expired) else { return false };
         (kept.what, kept.began) = ((kept.suspend)(what), None);
         kept.what.is_none()
     }

@@ -1,16 +1,16 @@
-//! The lanes of a member: what goes on beside its core.
+//! The workers that run alongside a member's core.
 //!
 //! ```text
-//!  log     the WAL: batches written and synced, entries read back, segments prepared
-//!  state   the applier: entries applied, states pinned, compactions, when a checkpoint is due
-//!  store   what takes its time on the store's file: checkpoints, states for and from other members
-//!  long    reads that take longer than a moment, a turn each
+//!  log     WAL worker: writes and syncs batches, reads entries, preallocates segments
+//!  state   apply worker: applies entries, pins snapshots, compacts, schedules checkpoints
+//!  store   store worker: writes checkpoints, serves and installs Raft snapshots
+//!  long    long-read worker: runs expensive reads in time slices
 //! ```
 //!
-//! The first three are values without a clock or a thread: each holds its queue, the order in it, its
-//! back-pressure and what is due next. `next` says what would be done now, `step` does it, and gives the
-//! effects that follow (`super::effect`). Whoever drives a member decides only when a lane has its next
-//! step: threads in production (`super::shell`), events in the simulator.
+//! The first three are state machines without a clock or thread. Each owns its queue, its ordering,
+//! its back-pressure and its schedule. `next` returns the step that is due, and `step` runs it and
+//! returns the effects (`super::effect`). The driver decides only when a worker takes its next
+//! step: threads do so in production (`super::shell`), and events in the simulator.
 
 mod age;
 pub mod log;

@@ -1,11 +1,12 @@
-//! The lane of the applied state: entries in the order of the log, and between them what keeps the state
-//! small and saved.
+//! The apply worker. It applies entries in log order, and interleaves compaction, defragmentation
+//! and the start of checkpoints.
 //!
-//! While a checkpoint cannot keep up, nothing more is applied: raft then hands out no more, and a leader
-//! refuses writes. Nothing grows. Old versions are removed and the file is shortened a small step at a
-//! time, each after the changes that waited when the last step was done.
+//! If checkpoints cannot keep up, the worker stops applying. Raft then stops delivering entries and
+//! the leader refuses writes, so memory stays bounded. Compaction and defragmentation run in small
+//! steps. After each step, the jobs that were queued at that time run before the next step.
 //!
-//! Groups take turns: one that has had `StateBounds::turn_entries` in a row goes behind the others that wait.
+//! Groups are scheduled round-robin: after `StateBounds::turn_entries` consecutive entries, a group
+//! moves behind the other waiting groups.
 
 use super::age::{CopyWindow, FileAge};
 use super::store::StoreJob;
@@ -21,40 +22,43 @@ use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, NodeId, StorageError};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How soon a checkpoint that found no room is tried again.
+/// Delay before retrying a checkpoint that could not reserve disk space.
 const RETRY_MS: u64 = 500;
-/// Limits `StateBounds::compact_entries` while the disk is short of space: each entry may change two leaves.
+/// Limits `StateBounds::compact_entries` while the disk is short of space: each entry may change
+/// two leaves.
 const SHORT_COMPACT_ENTRIES: usize = 64;
 
+/// A job for the apply worker.
 #[derive(Debug)]
 pub enum StateJob {
     Apply(ApplyJob),
-    /// A fetched state takes the place of the group's.
+    /// Replaces the group's state with a fetched Raft snapshot.
     Install(Box<InstallReady>),
-    /// Keep the group's state for a follower.
+    /// Pins a Raft snapshot of the group for a follower.
     Pin {
         group: GroupId,
         to: NodeId,
     },
-    /// A reader waits for a folded keyspace.
+    /// Loads an evicted keyspace for a waiting client.
     Unfold(GroupId),
-    /// The checkpoint is durable.
+    /// Reports that the running checkpoint is durable.
     Saved(Box<CheckpointDone>),
-    /// Give the file's free space back, and tell the core.
+    /// Returns the store file's free pages to the file system, then notifies the core.
     Defragment,
-    /// Count what a deletion needs, and hand it back to the core.
+    /// Computes the disk space that a deletion needs, and returns the result to the core.
     Count(Box<Counting>),
     SpacePolicy(SpacePolicy),
-    /// Raise the store format, and tell the core when that is durable.
+    /// Raises the store format, and notifies the core once that is durable.
     PrepareVersion(ClusterVersion),
-    /// Write everything into the store, then end.
+    /// Checkpoints all applied entries, then exits.
     Stop,
-    /// The store has failed: nobody saves anything any more.
+    /// Exits without a checkpoint, because the store worker has failed.
     Abandon,
 }
 
 impl StateJob {
-    /// Whose state it changes, or waits for as if it did.
+    /// Returns the group whose state the job changes. Loading an evicted group is ordered like a
+    /// change.
     fn changes(&self) -> Option<GroupId> {
         match self {
             StateJob::Apply(job) => Some(job.group),
@@ -65,32 +69,33 @@ impl StateJob {
     }
 }
 
-/// What the next step is about.
+/// The next step of the apply worker.
 #[derive(Debug)]
 pub enum StateStep<'a> {
     Job(&'a StateJob),
-    /// A checkpoint begins.
+    /// Begin a checkpoint.
     Save,
-    /// Some versions that a compaction has given up are removed.
+    /// Remove a batch of versions that a compaction has made obsolete.
     Compact(GroupId),
     Defragment,
-    /// Nothing has happened for a while.
+    /// Do housekeeping after a period without activity.
     Idle,
 }
 
-/// How long things take, and how much is done at once.
+/// Timing and batch sizes of the apply worker.
 #[derive(Clone, Copy, Debug)]
 pub struct StateBounds {
-    /// After so many entries a checkpoint is due as well, if it is cheap (`--snapshot-count`).
+    /// Number of applied entries that triggers a checkpoint, provided that it is cheap
+    /// (`--snapshot-count`).
     pub save_entries: u64,
-    /// The least time from a checkpoint's end to one that only the number of entries asks for.
+    /// Minimum time from the end of a checkpoint to one that is triggered only by `save_entries`.
     pub save_gap_ms: u64,
-    /// How far the store file may be behind the applied entries under light load; under heavy load, five times
-    /// as far. A member that has been idle for this long also saves what compactions have changed.
+    /// Maximum age of the store file under light load; under heavy load it is five times this. A
+    /// member that has been idle for this long also checkpoints the changes made by compactions.
     pub idle_ms: u64,
-    /// Entries of old revisions that one step of a compaction looks at.
+    /// Number of history entries that one compaction step examines.
     pub compact_entries: usize,
-    /// Entries of one group that are applied in a row while another waits.
+    /// Maximum number of consecutive entries applied for one group while another group is waiting.
     pub turn_entries: usize,
 }
 
@@ -106,7 +111,7 @@ impl Default for StateBounds {
     }
 }
 
-/// A compaction that is complete: every version that it made unreachable is gone.
+/// Statistics of a compaction that has removed all of its obsolete versions.
 #[derive(Clone, Copy, Debug)]
 pub struct Compacted {
     pub group: GroupId,
@@ -116,42 +121,44 @@ pub struct Compacted {
     pub pressure: Pressure,
 }
 
-/// See the module's documentation.
+/// The apply worker: the applier, its queues and the checkpoint schedule.
 #[derive(Debug)]
 pub struct StateLane {
     pub applier: Applier,
     pub bounds: StateBounds,
-    /// What changes the state, in order.
+    /// Jobs that change a group's state, in order.
     changes: VecDeque<StateJob>,
-    /// Whose entries were applied last, and how many in a row.
+    /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
-    /// What is never held up.
+    /// Control jobs, which run first and are not subject to back-pressure.
     others: VecDeque<StateJob>,
-    /// Changes that go before the next step of upkeep.
+    /// Number of jobs in `changes` to run before the next compaction or defragmentation step.
     changes_first: usize,
-    /// Revision, removed versions and begin of compactions under way.
+    /// For each running compaction: its revision, the number of versions removed so far, and its
+    /// start time.
     compactions: BTreeMap<GroupId, (i64, u64, u64)>,
-    saved_ms: Option<u64>,
+    checkpoint_ended_ms: Option<u64>,
     age: FileAge,
     copies: CopyWindow,
     /// No checkpoint is attempted before this time.
     retry_ms: u64,
-    told_space: StoreSpace,
-    told_version: ClusterVersion,
+    reported_space: StoreSpace,
+    reported_version: ClusterVersion,
     defragment_began_ms: Option<u64>,
-    /// When something was last done.
+    /// When the last step ran.
     busy_ms: u64,
-    told: Pressure,
-    /// What was applied with the last step.
+    reported_pressure: Pressure,
+    /// The job that the last step applied, if any.
     newest: Option<ApplyJob>,
     is_stopping: bool,
     is_abandoned: bool,
 }
 
 impl StateLane {
+    /// Creates a worker for `applier` with empty queues and default bounds.
     pub fn new(applier: Applier) -> StateLane {
         StateLane {
-            told_version: applier.prepared_version(),
+            reported_version: applier.prepared_version(),
             applier,
             bounds: StateBounds::default(),
             changes: VecDeque::new(),
@@ -159,20 +166,21 @@ impl StateLane {
             others: VecDeque::new(),
             changes_first: 0,
             compactions: BTreeMap::new(),
-            saved_ms: None,
+            checkpoint_ended_ms: None,
             age: FileAge::default(),
             copies: CopyWindow::default(),
             retry_ms: 0,
-            told_space: StoreSpace::default(),
+            reported_space: StoreSpace::default(),
             defragment_began_ms: None,
             busy_ms: 0,
-            told: Pressure::default(),
+            reported_pressure: Pressure::default(),
             newest: None,
             is_stopping: false,
             is_abandoned: false,
         }
     }
 
+    /// Queues a job.
     pub fn add(&mut self, job: StateJob) {
         match job {
             _ if job.changes().is_some() => self.changes.push_back(job),
@@ -180,11 +188,13 @@ impl StateLane {
         }
     }
 
+    /// Returns the number of queued jobs.
     pub fn waiting(&self) -> usize {
         self.changes.len() + self.others.len()
     }
 
-    /// Whether it was asked to stop and has saved everything, or never will.
+    /// Returns whether the worker can exit: it was asked to stop, and its final checkpoint is done
+    /// or impossible.
     pub fn is_over(&self) -> bool {
         let is_saved = self.waiting() == 0
             && (!self.applier.is_checkpoint_due() || self.applier.is_held_back())
@@ -192,17 +202,18 @@ impl StateLane {
         self.is_abandoned || self.is_stopping && is_saved
     }
 
-    /// What was applied with the last step.
+    /// Returns the job that the last step applied, if any.
     pub fn newest(&self) -> Option<&ApplyJob> {
         self.newest.as_ref()
     }
 
-    /// Whether anybody waits for the end of a checkpoint, or soon will.
+    /// Returns whether something is waiting for the checkpoint to finish, or soon will be.
     pub fn is_save_urgent(&self) -> bool {
         self.is_stopping || self.age.is_unpaced() || self.applier.is_checkpoint_urgent()
     }
 
-    /// When the oldest entry that the store file lacks was applied. `None` if the file has them all.
+    /// When the oldest entry that the store file lacks was applied. `None` if the file has them
+    /// all.
     pub fn behind_since_ms(&self) -> Option<u64> {
         self.age.behind_since_ms()
     }
@@ -219,16 +230,17 @@ impl StateLane {
         timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
     }
 
-    /// When the lane counts as idle if no job arrives.
+    /// When the worker counts as idle if no job arrives.
     pub fn idle_at_ms(&self) -> u64 {
         self.busy_ms + self.bounds.idle_ms
     }
 
+    /// Returns the step that `step` would run at `now_ms`, or `None` if there is nothing to do.
     pub fn next(&self, now_ms: u64) -> Option<StateStep<'_>> {
         if let Some(job) = self.others.front() {
             return Some(StateStep::Job(job));
         }
-        if self.is_save_due(now_ms) || self.applier.is_release_due() {
+        if self.should_checkpoint(now_ms) || self.applier.is_release_due() {
             return Some(StateStep::Save);
         }
         let change = self.changes.front().filter(|_| !self.applier.is_overfull());
@@ -249,8 +261,8 @@ impl StateLane {
         (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(StateStep::Idle)
     }
 
-    fn is_save_due(&self, now_ms: u64) -> bool {
-        let is_due = self.applier.is_checkpoint_due() || self.saves_early(now_ms);
+    fn should_checkpoint(&self, now_ms: u64) -> bool {
+        let is_due = self.applier.is_checkpoint_due() || self.is_entry_count_due(now_ms);
         now_ms >= self.retry_ms && (is_due || self.is_too_old(now_ms))
     }
 
@@ -259,15 +271,15 @@ impl StateLane {
             && !self.applier.is_checkpoint_running()
     }
 
-    fn saves_early(&self, now_ms: u64) -> bool {
+    fn is_entry_count_due(&self, now_ms: u64) -> bool {
         let StateBounds { save_entries, save_gap_ms, .. } = self.bounds;
-        let may = self.saved_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
+        let may = self.checkpoint_ended_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
         may && self.applier.unsaved_entries() >= save_entries
             && !self.applier.is_checkpoint_running()
             && self.applier.is_checkpoint_cheap()
     }
 
-    /// Does what is next. Between two steps nothing is half done.
+    /// Runs the next step and returns its effects. The state is consistent between steps.
     pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
@@ -278,21 +290,22 @@ impl StateLane {
         match self.next(now_ms) {
             None => return Ok(effects),
             Some(StateStep::Job(job)) if job.changes().is_some() => {
-                // Compactions wait for memory, which other threads use: nothing can be said of them here.
+                // Only defragmentation is asserted here. Whether a compaction step is due depends
+                // on memory that other threads also use.
                 let is_its_turn = self.changes_first > 0 || self.is_stopping;
                 let waits = !is_its_turn && self.applier.has_defragment_step();
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
                 self.changes_first = self.changes_first.saturating_sub(1);
-                let job = self.changes.pop_front().expect("it is next");
+                let job = self.changes.pop_front().expect("`next` has just returned this step");
                 let unsaved = self.applier.unsaved_entries();
                 self.job(job, now_ms, &mut effects)?;
                 self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
             }
             Some(StateStep::Job(_)) => {
-                let job = self.others.pop_front().expect("it is next");
+                let job = self.others.pop_front().expect("`next` has just returned this step");
                 self.job(job, now_ms, &mut effects)?;
             }
-            Some(StateStep::Save) => self.save(now_ms, &mut effects)?,
+            Some(StateStep::Save) => self.start_checkpoint(now_ms, &mut effects)?,
             Some(StateStep::Compact(group)) => {
                 self.changes_first = self.changes.len();
                 self.compact(group, now_ms, &mut effects)?;
@@ -304,24 +317,27 @@ impl StateLane {
             Some(StateStep::Idle) => {
                 self.changes.shrink_to_fit();
                 self.applier.request_checkpoint();
-                // After a start no checkpoint may be needed, whose end looks at this otherwise.
+                // This is normally checked at the end of a checkpoint, but after a start there may
+                // be none.
                 self.applier.defragment_if_worth_it();
                 self.applier.refill_reserve_file()?;
                 self.expire_copy_window(now_ms);
                 self.applier.look_at_disk();
-                self.tell_pressure(&mut effects);
+                self.report_pressure(&mut effects);
             }
         }
-        // Entries that were queued behind the stop must be saved too, or the store would lack what clients have seen.
+        // Entries that were queued behind the stop must be checkpointed too, or the store would
+        // lack writes that clients have seen.
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
-        // First: whoever has asked for a keyspace finds it when that is answered, and its watchers miss nothing.
+        // Publish the views of new keyspaces first, so that a client that created one finds it when
+        // the response arrives, and its watchers miss no events.
         let begun = self.applier.take_begun().into_iter();
         effects
             .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));
         let space = self.applier.space();
-        if std::mem::replace(&mut self.told_space, space) != space {
+        if std::mem::replace(&mut self.reported_space, space) != space {
             effects.insert(0, Effect::Core(Action::StoreSpace(space)));
         }
         self.busy_ms = now_ms;
@@ -333,9 +349,9 @@ impl StateLane {
         self.copies.expire(now_ms, file_bytes, self.applier.copy_window_bytes());
     }
 
-    fn save(&mut self, now_ms: u64, effects: &mut Vec<Effect>) -> Result<(), StorageError> {
+    fn start_checkpoint(&mut self, now_ms: u64, effects: &mut Vec<Effect>) -> Result<(), StorageError> {
         self.expire_copy_window(now_ms);
-        let attempt = match self.is_save_due(now_ms) {
+        let attempt = match self.should_checkpoint(now_ms) {
             true => self.applier.try_begin_checkpoint()?,
             false => Attempt::Releasing(self.applier.begin_release()),
         };
@@ -349,7 +365,7 @@ impl StateLane {
             }
             Attempt::HeldBack => self.retry_ms = now_ms + RETRY_MS,
         }
-        self.tell_pressure(effects);
+        self.report_pressure(effects);
         Ok(())
     }
 
@@ -376,7 +392,8 @@ impl StateLane {
                         self.changes.push_front(StateJob::Apply(rest));
                     }
                     if ends_turn {
-                        // Never behind what brings the group back: that is not asked for while it is here.
+                        // This cannot reorder the group's jobs behind a job that recreates the
+                        // group, because no such job is queued while the group exists.
                         let (mut own, others) = self.changes.drain(..).partition(is_own);
                         self.changes = others;
                         self.changes.append(&mut own);
@@ -398,9 +415,10 @@ impl StateLane {
             StateJob::Pin { group, to } => match self.applier.pin(group)? {
                 Some(pin) => {
                     let meta = pin.meta.clone();
-                    let told = Told::Offered { group, to, meta: meta.clone() };
-                    effects.push(Effect::Tell(told));
-                    // Offered before the follower can hear of it.
+                    let event = Told::Offered { group, to, meta: meta.clone() };
+                    effects.push(Effect::Tell(event));
+                    // Register the snapshot with the store worker before the follower can learn of
+                    // it.
                     effects.push(Effect::Store(StoreJob::Offer(pin)));
                     effects.push(Effect::Core(Action::SnapshotReady { group, to, meta }));
                 }
@@ -409,20 +427,20 @@ impl StateLane {
             StateJob::Unfold(group) => self.applier.unfold(group)?,
             StateJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
-                self.saved_ms = Some(now_ms);
+                self.checkpoint_ended_ms = Some(now_ms);
                 self.age.checkpoint_ended(now_ms);
                 self.applier.refill_reserve_file()?;
                 self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
                 effects.push(Effect::Tell(Told::Saved(outcome.written)));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
-                groups.into_iter().for_each(|group| self.show(group, effects));
+                groups.into_iter().for_each(|group| self.publish_view(group, effects));
                 for (group, meta) in outcome.durable {
                     effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
                 }
-                self.tell_pressure(effects);
+                self.report_pressure(effects);
                 effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
                 let version = self.applier.prepared_version();
-                if std::mem::replace(&mut self.told_version, version) != version {
+                if std::mem::replace(&mut self.reported_version, version) != version {
                     effects.push(Effect::Core(Action::VersionPrepared { version }));
                 }
             }
@@ -456,22 +474,22 @@ impl StateLane {
     }
 
     fn publish(&mut self, batch: AppliedBatch, effects: &mut Vec<Effect>) {
-        self.told = batch.pressure;
+        self.reported_pressure = batch.pressure;
         effects.push(Effect::Publish(Box::new(batch)));
     }
 
-    /// The newest view takes the place of one that holds on to pages which are free otherwise.
-    fn show(&self, group: GroupId, effects: &mut Vec<Effect>) {
+    /// Publishes the group's newest view, so that the previous view stops pinning freed pages.
+    fn publish_view(&self, group: GroupId, effects: &mut Vec<Effect>) {
         if let Some(view) = self.applier.view(group) {
             let applied = self.applier.state_hash(group).map_or(LogIndex::ZERO, |state| state.0);
             effects.push(Effect::View { group, applied, view });
         }
     }
 
-    /// Tells how full things are when that has changed and no batch says so.
-    fn tell_pressure(&mut self, effects: &mut Vec<Effect>) {
+    /// Reports the store's space usage if it has changed since it was last reported.
+    fn report_pressure(&mut self, effects: &mut Vec<Effect>) {
         let pressure = self.applier.pressure();
-        if std::mem::replace(&mut self.told, pressure) != pressure {
+        if std::mem::replace(&mut self.reported_pressure, pressure) != pressure {
             effects.push(Effect::Pressure(pressure));
             effects.push(Effect::Core(Action::Space { pressure }));
         }
@@ -489,14 +507,14 @@ impl StateLane {
             false => self.bounds.compact_entries,
         };
         let (more, mut answered) = self.applier.compact_step(group, entries)?;
-        self.show(group, effects);
-        self.tell_pressure(effects);
+        self.publish_view(group, effects);
+        self.report_pressure(effects);
         if let Some((revision, held)) = before {
             let so_far = self.compactions.entry(group).or_insert((revision, 0, now_ms));
             so_far.0 = revision;
             so_far.1 += held - self.applier.versions(group);
             if !more && let Some((revision, removed, began_ms)) = self.compactions.remove(&group) {
-                let (took_ms, pressure) = (now_ms - began_ms, self.told);
+                let (took_ms, pressure) = (now_ms - began_ms, self.reported_pressure);
                 let done = Compacted { group, revision, removed, took_ms, pressure };
                 effects.push(Effect::Tell(Told::Compacted(done)));
             }
@@ -513,7 +531,7 @@ impl StateLane {
         let took_ms = self.defragment_began_ms.take().map_or(0, |began| now_ms - began);
         let path = self.applier.store().path().to_path_buf();
         effects.push(Effect::Tell(Told::Defragmented { path, done, took_ms }));
-        self.tell_pressure(effects);
+        self.report_pressure(effects);
         if done.asked {
             effects.push(Effect::Core(Action::Defragmented));
         }

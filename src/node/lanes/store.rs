@@ -1,5 +1,5 @@
-//! The lane of what takes its time on the store's file: checkpoints, states that followers fetch, and
-//! the one that this member fetches.
+//! The store worker. It does the slow I/O on the store file: writing checkpoints, serving Raft
+//! snapshots to followers, and installing fetched ones.
 
 use super::state::StateJob;
 use crate::btree::{CheckpointJob, Step};
@@ -10,41 +10,43 @@ use crate::node::effect::Effect;
 use crate::types::{NodeId, StorageError};
 use std::collections::VecDeque;
 
+/// A job for the store worker.
 #[derive(Debug)]
 pub enum StoreJob {
-    /// Ends in `StateJob::Saved`.
+    /// Writes a checkpoint, and reports its completion with `StateJob::Saved`.
     Checkpoint(Box<CheckpointJob>),
-    /// A state that followers may fetch from now on.
+    /// Makes a pinned Raft snapshot available for followers to fetch.
     Offer(Pin),
     Serve {
         to: NodeId,
         fetch: SnapshotFetch,
     },
     Install(InstallStep),
-    /// Everything is saved: the member ends.
+    /// Stops the worker. Sent once the apply worker has exited.
     Stop,
 }
 
-/// What the next step is about.
+/// The next step of the store worker.
 #[derive(Debug)]
 pub enum StoreStep<'a> {
     Job(&'a StoreJob),
     Checkpoint,
 }
 
-/// See the module's documentation.
+/// The store worker: its queue of snapshot jobs and the running checkpoint.
 #[derive(Debug)]
 pub struct StoreLane {
     pub server: SnapshotServer,
     installer: Installer,
     jobs: VecDeque<StoreJob>,
     checkpoint: Option<Box<CheckpointJob>>,
-    /// A job, a step of the checkpoint: neither holds the other up for long.
+    /// Jobs and checkpoint steps alternate, so that neither delays the other for long.
     is_checkpoints_turn: bool,
     is_over: bool,
 }
 
 impl StoreLane {
+    /// Creates a worker with an empty queue.
     pub fn new(server: SnapshotServer, installer: Installer) -> StoreLane {
         let (jobs, checkpoint) = (VecDeque::new(), None);
         StoreLane {
@@ -57,6 +59,7 @@ impl StoreLane {
         }
     }
 
+    /// Queues a job. Panics if it is a checkpoint and another one is still running.
     pub fn add(&mut self, job: StoreJob) {
         match job {
             StoreJob::Checkpoint(job) => {
@@ -67,25 +70,31 @@ impl StoreLane {
         }
     }
 
+    /// Returns whether the worker has processed `StoreJob::Stop`.
     pub fn is_over(&self) -> bool {
         self.is_over
     }
+    /// Returns the number of queued jobs, not counting the running checkpoint.
     pub fn waiting(&self) -> usize {
         self.jobs.len()
     }
+    /// Returns whether a checkpoint is running.
     pub fn is_saving(&self) -> bool {
         self.checkpoint.is_some()
     }
+    /// Returns whether a step of a snapshot installation is queued.
     #[cfg(any(test, feature = "inside"))]
     pub fn is_installing(&self) -> bool {
         self.jobs.iter().any(|job| matches!(job, StoreJob::Install(_)))
     }
 
-    /// See `CheckpointJob::set_gentle`.
-    pub fn set_gentle(&mut self, is_gentle: bool) -> bool {
-        self.checkpoint.as_mut().is_some_and(|job| job.set_gentle(is_gentle))
+    /// Turns pacing of the running checkpoint on or off. Returns whether its next step syncs a
+    /// chunk.
+    pub fn set_gentle(&mut self, is_paced: bool) -> bool {
+        self.checkpoint.as_mut().is_some_and(|job| job.set_gentle(is_paced))
     }
 
+    /// Returns the step that `step` would run, or `None` if there is nothing to do.
     pub fn next(&self) -> Option<StoreStep<'_>> {
         match self.jobs.front() {
             Some(job) if self.checkpoint.is_none() || !self.is_checkpoints_turn => {
@@ -95,12 +104,12 @@ impl StoreLane {
         }
     }
 
-    /// One job, or one bounded step of the checkpoint.
+    /// Runs one job or one bounded step of the checkpoint, and returns its effects.
     pub fn step(&mut self) -> Result<Vec<Effect>, StorageError> {
         let is_checkpoint = matches!(self.next(), Some(StoreStep::Checkpoint));
         self.is_checkpoints_turn = !is_checkpoint;
         let effect = if is_checkpoint {
-            let job = self.checkpoint.as_mut().expect("it is next");
+            let job = self.checkpoint.as_mut().expect("`next` has just returned this step");
             match job.step()? {
                 Step::More => None,
                 Step::Done(done) => {

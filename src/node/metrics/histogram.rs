@@ -1,9 +1,9 @@
-//! A histogram as Prometheus understands it, with buckets that double.
+//! A Prometheus histogram with exponential buckets.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Buckets up to `start`, 2 × `start`, … seconds.
+/// A histogram of durations, with upper bounds of `start`, 2 × `start`, 4 × `start`, … seconds.
 #[derive(Debug)]
 pub struct Histogram {
     start: f64,
@@ -13,6 +13,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
+    /// Creates a histogram with `buckets` buckets, the first of which ends at `start` seconds.
     pub fn new(start: f64, buckets: usize) -> Histogram {
         Histogram {
             start,
@@ -21,10 +22,11 @@ impl Histogram {
             sum_ns: AtomicU64::new(0),
         }
     }
+    /// Records one duration.
     pub fn observe(&self, took: Duration) {
         self.observe_times(took, 1);
     }
-    /// The same, so many times.
+    /// Records the same duration `times` times.
     pub fn observe_times(&self, took: Duration, times: u64) {
         let seconds = took.as_secs_f64();
         let mut bound = self.start;
@@ -40,7 +42,8 @@ impl Histogram {
         self.sum_ns.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// How many took up to each bound in seconds, the sum of all in seconds, and their number.
+    /// Returns each bucket's upper bound in seconds with its cumulative count, the sum in seconds,
+    /// and the total count.
     pub fn now(&self) -> (Vec<(f64, u64)>, f64, u64) {
         let (mut bound, mut below) = (self.start, 0);
         let up_to = |bucket: &AtomicU64| {

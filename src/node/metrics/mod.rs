@@ -1,9 +1,8 @@
-//! What the member's own loops measure, for `/metrics`. Counters and histograms only; names,
-//! types and labels are etcd's (several `*_total` are gauges there), so that its dashboards and
-//! alerts work.
+//! The metrics that a member's tasks record for `/metrics`. Names, types and labels match etcd's,
+//! so that its dashboards and alerts work, even though several of its `*_total` metrics are gauges.
 //!
-//! Whoever measures holds a lock for a few instructions or adds to an atomic; `text` writes it
-//! all down when somebody asks. Nothing here decides anything, and nothing below `node` knows it.
+//! Recording a value updates an atomic or takes a short lock. `text` formats the values on each
+//! scrape. No logic depends on them, and modules below `node` do not use them.
 
 mod histogram;
 mod page;
@@ -26,26 +25,26 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// See the module's documentation.
+/// The counters, gauges and histograms of one member.
 #[derive(Debug)]
 pub struct Metrics {
-    /// One fdatasync of the log.
+    /// Duration of each fdatasync of the WAL.
     pub wal_fsync: Histogram,
-    /// What is written before it.
+    /// Duration of each write to the WAL, excluding the sync.
     pub wal_write: Histogram,
     pub wal_bytes: AtomicU64,
-    /// One checkpoint of the store, from its begin to its last sync.
+    /// Time to write and sync each chunk of a checkpoint.
     pub backend_commit: Histogram,
-    /// One defragmentation that somebody has asked for.
+    /// Duration of each requested defragmentation.
     pub defragment: Histogram,
-    /// 1 while one goes on.
+    /// 1 while a requested defragmentation is running.
     pub defragments: AtomicU64,
     /// When the oldest entry that the store file lacks was applied.
     behind_since: Mutex<Option<Mono>>,
     disk_report: Mutex<DiskReport>,
     pub proposals_failed: AtomicU64,
     pub slow_applies: AtomicU64,
-    /// Ticks of a leader that came so late that followers may have begun to doubt it.
+    /// Number of ticks on the leader that were so late that followers may have missed a heartbeat.
     pub late_heartbeats: AtomicU64,
     pub awake_groups: AtomicU64,
     pub folds: AtomicU64,
@@ -53,25 +52,25 @@ pub struct Metrics {
     pub slow_read_indexes: AtomicU64,
     pub read_indexes_failed: AtomicU64,
     pub leases_renewed: AtomicU64,
-    /// Versions of keys that compactions have removed, and when (seconds since 1970) the last one
-    /// was complete.
+    /// Number of key versions that compactions have removed. `compacted_at` is the Unix time in
+    /// seconds at which the last compaction finished.
     pub versions_compacted: AtomicU64,
     pub compacted_at: AtomicU64,
-    /// 1 while a fetched state is being put in place.
+    /// Gauge for Raft snapshot installations in progress. Nothing sets it, so it stays 0.
     pub snapshot_applies: AtomicU64,
-    applied: Mutex<AppliedSoFar>,
+    applied: Mutex<ApplyTotals>,
     peers: Mutex<BTreeMap<NodeId, PeerMetrics>>,
 }
 
-/// What applied entries have come to.
+/// Cumulative statistics of applied entries.
 #[derive(Debug)]
-struct AppliedSoFar {
-    /// By operation and success.
+struct ApplyTotals {
+    /// Apply durations by operation and success.
     durations: BTreeMap<(&'static str, bool), Histogram>,
     puts: u64,
     put_bytes: u64,
     deletes: u64,
-    /// Revisions with more than one change.
+    /// Number of revisions with more than one change.
     txns: u64,
     leases_granted: u64,
     leases_revoked: u64,
@@ -79,7 +78,7 @@ struct AppliedSoFar {
     lease_ttls: Histogram,
 }
 
-/// What has happened between this member and a peer.
+/// The metrics for one peer.
 #[derive(Debug)]
 struct PeerMetrics {
     round_trips: Histogram,
@@ -99,10 +98,10 @@ impl Default for PeerMetrics {
     }
 }
 
-/// Raft snapshots in one direction.
+/// Metrics of the Raft snapshots sent to, or received from, one peer.
 #[derive(Debug)]
 struct Snapshots {
-    /// Under way, with their begin.
+    /// The start time of each transfer in progress.
     under_way: BTreeMap<GroupId, Mono>,
     succeeded: u64,
     failed: u64,
@@ -124,7 +123,8 @@ impl Snapshots {
     fn begin(&mut self, group: GroupId, now: Mono) {
         self.under_way.insert(group, now);
     }
-    /// Nothing for one that is not under way: its end was told before.
+    /// Records the end of a transfer and returns its duration, or `None` if no transfer was in
+    /// progress.
     fn end(&mut self, group: GroupId, now: Mono, is_ok: bool) -> Option<Duration> {
         let took = now.since(self.under_way.remove(&group)?);
         if is_ok {
@@ -160,7 +160,7 @@ impl Default for Metrics {
             versions_compacted: AtomicU64::new(0),
             compacted_at: AtomicU64::new(0),
             snapshot_applies: AtomicU64::new(0),
-            applied: Mutex::new(AppliedSoFar {
+            applied: Mutex::new(ApplyTotals {
                 durations: BTreeMap::new(),
                 puts: 0,
                 put_bytes: 0,
@@ -176,26 +176,30 @@ impl Default for Metrics {
     }
 }
 
-/// A read round that takes longer is slow: etcd asks a second time then.
+/// Threshold for counting a read-index request as slow. etcd retries the request after this time.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 impl Metrics {
+    /// Adds the bytes that a checkpoint wrote, by cause.
     pub fn saved(&self, written: Causes) {
-        let mut so_far = lock(&self.saved);
-        so_far.requests += written.requests;
-        so_far.compaction += written.compaction;
-        so_far.defragmentation += written.defragmentation;
+        let mut totals = lock(&self.saved);
+        totals.requests += written.requests;
+        totals.compaction += written.compaction;
+        totals.defragmentation += written.defragmentation;
     }
 
-    /// Returns the report before it.
+    /// Stores the disk report and returns the previous one.
     pub fn set_disk(&self, report: DiskReport) -> DiskReport {
         std::mem::replace(&mut lock(&self.disk_report), report)
     }
 
+    /// Returns the latest disk report.
     pub fn disk_report(&self) -> DiskReport {
         *lock(&self.disk_report)
     }
 
+    /// Records when the oldest entry that is not yet checkpointed was applied; `None` if there is
+    /// no such entry.
     pub fn set_file_behind_since(&self, since_ms: Option<u64>) {
         *lock(&self.behind_since) = since_ms.map(|ms| Mono(ms * 1_000_000));
     }
@@ -211,48 +215,48 @@ impl Metrics {
         );
     }
 
-    /// What one apply job did, and how long it took: its commands share that time equally.
+    /// Records an apply job. Its duration is divided equally among its commands.
     pub fn applied(&self, batch: &AppliedBatch, took: Duration) {
-        let mut so_far = lock(&self.applied);
+        let mut totals = lock(&self.applied);
         let commands: u32 = batch.commands.iter().map(|&(_, _, count)| count).sum();
         for &(name, is_ok, count) in &batch.commands {
-            so_far
+            totals
                 .durations
                 .entry((name, is_ok))
                 .or_insert_with(|| Histogram::new(0.0001, 20))
                 .observe_times(took / commands.max(1), u64::from(count));
         }
-        // A state that was fetched is nobody's writing.
+        // Do not count the contents of an installed snapshot as writes.
         if batch.replaced.is_some() {
             return;
         }
         for (_, events) in &batch.events {
-            so_far.txns += u64::from(events.len() > 1);
+            totals.txns += u64::from(events.len() > 1);
             for event in events {
                 match event.kind {
                     EventKind::Put => {
-                        so_far.puts += 1;
-                        so_far.put_bytes += (event.kv.key.len() + event.kv.value.len()) as u64;
+                        totals.puts += 1;
+                        totals.put_bytes += (event.kv.key.len() + event.kv.value.len()) as u64;
                     }
-                    EventKind::Delete => so_far.deletes += 1,
+                    EventKind::Delete => totals.deletes += 1,
                 }
             }
         }
         for change in &batch.lease_changes {
             match change {
                 LeaseChange::Granted { ttl_seconds, .. } => {
-                    so_far.leases_granted += 1;
+                    totals.leases_granted += 1;
                     let ttl = Duration::from_secs(u64::try_from(*ttl_seconds).unwrap_or(0));
-                    so_far.lease_ttls.observe(ttl);
+                    totals.lease_ttls.observe(ttl);
                 }
-                LeaseChange::Revoked { .. } => so_far.leases_revoked += 1,
+                LeaseChange::Revoked { .. } => totals.leases_revoked += 1,
                 LeaseChange::Checkpoint { .. } => {}
             }
         }
-        so_far.leases_expired += batch.leases_expired;
+        totals.leases_expired += batch.leases_expired;
     }
 
-    /// How a read round ended.
+    /// Records the duration and result of a read-index request.
     pub fn read_index(&self, took: Duration, is_ok: bool) {
         if !is_ok {
             self.read_indexes_failed.fetch_add(1, Ordering::Relaxed);
@@ -265,23 +269,25 @@ impl Metrics {
     fn peer(&self, peer: NodeId, change: impl FnOnce(&mut PeerMetrics)) {
         change(lock(&self.peers).entry(peer).or_default());
     }
+    /// Records a round-trip time to a peer.
     pub fn round_trip(&self, peer: NodeId, took: Duration) {
         self.peer(peer, |peer| peer.round_trips.observe(took));
     }
+    /// Counts a lost connection to a peer.
     pub fn disconnected(&self, peer: NodeId) {
         self.peer(peer, |peer| peer.disconnected += 1);
     }
-    /// A member that is removed takes its figures along, as in etcd.
+    /// Drops the metrics of a removed member, as etcd does.
     pub fn forget(&self, peer: NodeId) {
         lock(&self.peers).remove(&peer);
     }
 
-    /// The peer is offered a snapshot of the group.
+    /// Records the start of sending a Raft snapshot.
     pub fn snapshot_send_begun(&self, group: GroupId, to: NodeId, now: Mono) {
         self.peer(to, |peer| peer.snapshots_sent.begin(group, now));
     }
-    /// Its last part was sent, or there is none to send any more. How long it took, if that is
-    /// news.
+    /// Records that sending a Raft snapshot has finished or failed. Returns its duration, or `None`
+    /// if the end was already recorded.
     pub fn snapshot_send_ended(
         &self,
         group: GroupId,
@@ -291,12 +297,13 @@ impl Metrics {
     ) -> Option<Duration> {
         lock(&self.peers).entry(to).or_default().snapshots_sent.end(group, now, is_ok)
     }
-    /// The first part of a snapshot is awaited.
+    /// Records the start of receiving a Raft snapshot.
     pub fn snapshot_receive_begun(&self, group: GroupId, from: NodeId, now: Mono) {
         self.peer(from, |peer| peer.snapshots_received.begin(group, now));
     }
-    /// Every part is here, or no more will come. One is received of a group at a time: from whom,
-    /// and how long it took.
+    /// Records that receiving the group's Raft snapshot has finished or failed. Returns the sender
+    /// and the duration, if a transfer was in progress. A group receives only one snapshot at a
+    /// time.
     pub fn snapshot_receive_ended(
         &self,
         group: GroupId,

@@ -1,8 +1,9 @@
-//! Prometheus' text format: the one place that writes it.
+//! A writer for the Prometheus text format. All metrics output goes through it.
 
 use super::Histogram;
 use std::fmt::{Display, Write as _};
 
+/// The type of a Prometheus metric family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Type {
     Counter,
@@ -10,21 +11,23 @@ pub enum Type {
     Histogram,
 }
 
-/// A growing page of metrics.
+/// A page of metrics in the Prometheus text format, built by appending.
 #[derive(Debug, Default)]
 pub struct Page {
     text: String,
 }
 
 impl Page {
+    /// Creates an empty page.
     pub fn new() -> Page {
         Page::default()
     }
+    /// Returns the page's text.
     pub fn finish(self) -> String {
         self.text
     }
 
-    /// The head of a family: every metric of that name follows it.
+    /// Writes the `HELP` and `TYPE` lines of a metric family. The family's samples must follow.
     pub fn family(&mut self, name: &str, kind: Type, help: &str) {
         let kind = match kind {
             Type::Counter => "counter",
@@ -35,7 +38,7 @@ impl Page {
             .expect("a String takes all");
     }
 
-    /// One line of a family. `labels` are in the order they should appear.
+    /// Writes one sample, with `labels` in the given order.
     pub fn value(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
         self.text.push_str(name);
         if !labels.is_empty() {
@@ -58,6 +61,7 @@ impl Page {
         writeln!(self.text, " {value}").expect("a String takes all");
     }
 
+    /// Writes a family that has a single sample without labels.
     pub fn one(&mut self, name: &str, kind: Type, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.value(name, &[], value);
@@ -69,7 +73,8 @@ impl Page {
         self.one(old_name, kind, &format!("Deprecated: use {name}."), value);
     }
 
-    /// The lines of one histogram: how many took up to each bound, their sum in seconds, and all of them.
+    /// Writes the samples of one histogram: the cumulative buckets, the sum in seconds, and the
+    /// count.
     pub fn buckets(
         &mut self,
         name: &str,
@@ -90,6 +95,7 @@ impl Page {
         self.value(&format!("{name}_count"), labels, count);
     }
 
+    /// Writes the samples of `histogram`, without a family header.
     pub fn histogram(&mut self, name: &str, labels: &[(&str, &str)], histogram: &Histogram) {
         let (buckets, seconds, count) = histogram.now();
         self.buckets(name, labels, buckets, seconds, count);

@@ -1,4 +1,4 @@
-//! The measurements as Prometheus knows them.
+//! Formats a member's metrics for Prometheus.
 
 use super::super::lanes::Lanes;
 use super::super::shared::lock;
@@ -8,14 +8,15 @@ use crate::types::NodeId;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What the transport knows of one peer.
+/// The connection state and transport counters of one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PeerNow {
     pub counters: PeerCounters,
     pub is_up: bool,
 }
 
-/// A family with a line for each peer, whom `label` names: "To", "From", or "Remote" beside "Local".
+/// Writes a family with one sample per peer. `label` holds the peer's ID, and is "To", "From" or
+/// "Remote". "Remote" is accompanied by a "Local" label.
 fn by_peer<T>(
     page: &mut Page,
     (name, kind, help, label): (&str, Type, &str, &str),
@@ -31,7 +32,7 @@ fn by_peer<T>(
     }
 }
 
-/// A histogram that is a family of its own.
+/// Writes a family that consists of one histogram without labels.
 fn histogram(page: &mut Page, name: &str, help: &str, histogram: &Histogram) {
     page.family(name, Type::Histogram, help);
     page.histogram(name, &[], histogram);
@@ -79,7 +80,8 @@ fn long_reads(page: &mut Page, lanes: &Lanes) {
 }
 
 impl Metrics {
-    /// All that was measured, and what the transport has counted. `local` is this member.
+    /// Writes all of the member's metrics, including the transport's counters, to `page`. `local`
+    /// is this member's ID.
     pub fn tell(
         &self,
         page: &mut Page,
@@ -90,7 +92,7 @@ impl Metrics {
         self.disk(page);
         self.disk_space(page);
         self.member(page);
-        self.so_far(page);
+        self.totals(page);
         self.peers(page, local, now);
         long_reads(page, lanes);
     }
@@ -239,45 +241,45 @@ impl Metrics {
         }
     }
 
-    fn so_far(&self, page: &mut Page) {
-        let so_far = lock(&self.applied);
+    fn totals(&self, page: &mut Page) {
+        let totals = lock(&self.applied);
         for (name, kind, help, value) in [
-            ("etcd_mvcc_put_total", Type::Counter, "Total number of keys put.", so_far.puts),
+            ("etcd_mvcc_put_total", Type::Counter, "Total number of keys put.", totals.puts),
             (
                 "etcd_mvcc_delete_total",
                 Type::Counter,
                 "Total number of keys deleted.",
-                so_far.deletes,
+                totals.deletes,
             ),
             (
                 "etcd_mvcc_txn_total",
                 Type::Counter,
                 "Total number of revisions that changed more than one key.",
-                so_far.txns,
+                totals.txns,
             ),
             (
                 "etcd_debugging_mvcc_total_put_size_in_bytes",
                 Type::Gauge,
                 "Total bytes of the keys and values written by puts.",
-                so_far.put_bytes,
+                totals.put_bytes,
             ),
             (
                 "etcd_debugging_lease_granted_total",
                 Type::Counter,
                 "The total number of granted leases.",
-                so_far.leases_granted,
+                totals.leases_granted,
             ),
             (
                 "etcd_debugging_lease_revoked_total",
                 Type::Counter,
                 "The total number of revoked leases.",
-                so_far.leases_revoked,
+                totals.leases_revoked,
             ),
             (
                 "etcd_debugging_server_lease_expired_total",
                 Type::Counter,
                 "The total number of expired leases.",
-                so_far.leases_expired,
+                totals.leases_expired,
             ),
         ] {
             page.one(name, kind, help, value);
@@ -286,11 +288,11 @@ impl Metrics {
             page,
             "etcd_debugging_lease_ttl_total",
             "Bucketed histogram of lease TTLs.",
-            &so_far.lease_ttls,
+            &totals.lease_ttls,
         );
         let name = "etcd_server_apply_duration_seconds";
         page.family(name, Type::Histogram, "The latency distributions of applied commands.");
-        for ((op, is_ok), histogram) in &so_far.durations {
+        for ((op, is_ok), histogram) in &totals.durations {
             let success = if *is_ok { "true" } else { "false" };
             let labels = [("version", "v3"), ("op", op), ("success", success)];
             page.histogram(name, &labels, histogram);
@@ -355,7 +357,7 @@ impl Metrics {
     }
 }
 
-/// Raft snapshots one way.
+/// Writes the metrics of Raft snapshot transfers in one direction.
 fn snapshots(
     page: &mut Page,
     peers: &BTreeMap<NodeId, PeerMetrics>,

@@ -1,16 +1,17 @@
-//! A member's store file, `member/snap/db`, as a source: its last checkpoint, plus its WAL if there is one.
+//! A restore source that reads a member's store file, `member/snap/db`: its last checkpoint, plus
+//! its WAL if there is one.
 //!
 //! Nothing is written to either. The WAL is opened on an overlay and replayed into memory, so the
-//! replay takes as much memory as the member's unsaved changes did.
+//! replay takes as much memory as the member needed for the changes not yet checkpointed.
 //!
 //! ## Copies of a running member
 //!
-//! A copy of the store file is one checkpoint or is refused. Every page reference, from the meta page
-//! down, holds the CRC of its target and the number of the checkpoint that wrote it, and every page is
-//! read at `open`. A page that a later checkpoint reused during the copy is valid in itself, but it
-//! does not match the reference.
+//! A copy of the store file is one checkpoint or is refused. Every page reference, from the meta
+//! page down, holds the CRC of its target and the number of the checkpoint that wrote it, and every
+//! page is read at `open`. A page that a later checkpoint reused during the copy is valid in
+//! itself, but it does not match the reference.
 //!
-//! The WAL may have been copied before or after the store. Each group is judged by itself:
+//! The WAL may have been copied before or after the store. Each group is checked separately:
 //!
 //! | the group's log | result |
 //! |---|---|
@@ -36,22 +37,24 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Entry bytes that are read from the WAL at once.
+/// Maximum size of the entries that are read from the WAL in one batch.
 const REPLAY_BYTES: usize = 1 << 20;
 
 /// Which WAL to replay onto a store file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum WalSource {
-    /// The one beside the file, if there is one: `wal` for `snap/FILE` and for `FILE`.
+    /// Use the `wal` directory next to the store file or next to its `snap` directory, if there is
+    /// one.
     #[default]
     Beside,
-    /// The one in this directory, which must exist.
+    /// Use the WAL in this directory, which must exist.
     At(PathBuf),
-    /// None: the state is the store's last checkpoint.
+    /// Use no WAL: the state is the store's last checkpoint.
     Ignore,
 }
 
-/// The store of a member that does not run, in its place or copied. See the module's documentation.
+/// A restore source that reads a stopped member's store file, or a copy of a store file, and
+/// optionally replays its WAL.
 #[derive(Debug)]
 pub struct StoreSource {
     applier: Box<Applier>,
@@ -59,17 +62,17 @@ pub struct StoreSource {
     replayed: Option<(PathBuf, u64)>,
     timestamp: Option<Timestamp>,
     warnings: Vec<String>,
-    /// Keeps the member whose store this is from starting.
+    /// Keeps the member that owns this store from starting.
     _lock: Option<Box<dyn DiskLock>>,
 }
 
 impl StoreSource {
-    /// The store's last checkpoint alone. Reads every page before anything is handed out.
+    /// Opens the store's last checkpoint without the WAL, and verifies every page.
     pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<StoreSource, RestoreError> {
         StoreSource::open_with(disk, path, &WalSource::Ignore)
     }
 
-    /// As `open`, and replays the WAL.
+    /// Like `open`, and also replays the given WAL.
     pub fn open_with(
         disk: &Arc<dyn Disk>,
         path: &Path,
@@ -173,7 +176,7 @@ impl StoreSource {
         self.applier.meta(group).expect("the applier named this group")
     }
 
-    /// Every group as the store's newest checkpoint has it, whatever was replayed.
+    /// Returns every keyspace as of the store's newest checkpoint, ignoring any replayed entries.
     pub fn keyspaces(&self) -> Result<Vec<Keyspace>, StorageError> {
         let (store, empty) = (self.applier.store(), GroupMeta::default().encode());
         let metas = store.group_metas().into_iter();
@@ -181,12 +184,13 @@ impl StoreSource {
         held.map(|(group, _)| Keyspace::open(group, store)).collect()
     }
 
-    /// The state of each keyspace that is here completely, the default one first.
+    /// Returns a view of each keyspace that the source holds completely, starting with the default
+    /// keyspace.
     pub fn views(&self) -> impl Iterator<Item = (GroupId, KeyspaceView)> {
         self.applier.groups().filter_map(|group| Some((group, self.view(group)?)))
     }
 
-    /// `None` unless the keyspace is here completely.
+    /// Returns a view of the keyspace, or `None` if the source does not hold all of it.
     pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
         let view = self.applier.view(group)?;
         if group == GroupId::ROOT {
@@ -199,8 +203,9 @@ impl StoreSource {
         (is_loaded && !self.meta(group).is_empty()).then_some(view)
     }
 
-    /// The term and index of the group's last entry. Of two replicas, the one with the greater pair has
-    /// every committed entry of the other (Raft's up-to-date rule); revisions do not tell that.
+    /// Returns the term and index of the group's last entry. Of two replicas, the one with the
+    /// greater pair has every committed entry of the other (Raft's up-to-date rule). Comparing
+    /// revisions would not show that.
     pub fn log_position(&self, group: GroupId) -> Option<(Term, LogIndex)> {
         self.applier.meta(group).map(|meta| (meta.term, meta.applied))
     }
@@ -210,7 +215,8 @@ impl StoreSource {
         self.replayed.as_ref().map(|(dir, entries)| (dir.as_path(), *entries))
     }
 
-    /// A member that joins has a valid, empty store until the leader has sent it the cluster's state.
+    /// Fails if the store is empty, as a joining member's is until the leader has sent it a
+    /// snapshot.
     pub(crate) fn check_initialized(&self) -> Result<(), RestoreError> {
         if !self.meta(GroupId::ROOT).is_empty() {
             return Ok(());
@@ -226,7 +232,7 @@ impl StoreSource {
         &self.applier
     }
 
-    /// Why `view` has nothing for a keyspace of the catalogue.
+    /// Explains why `view` returns `None` for a keyspace in the catalogue.
     pub(crate) fn why_missing(&self, listed: &Listed) -> String {
         if listed.keyspace.phase == Phase::Loading {
             return "the keyspace's restore had not finished".into();
@@ -244,7 +250,7 @@ impl RestoreSource for StoreSource {
         let groups: Vec<GroupId> = self.views().map(|(group, _)| group).collect();
         let mut keyspaces = Vec::new();
         for group in groups {
-            // The trees as a Raft snapshot has them, in which the write buffer is merged.
+            // Pin the trees as for a Raft snapshot, which merges the write buffer into them.
             let pinned = self.applier.pin(group)?.expect("the group has a view").trees;
             let mut trees = BTreeMap::new();
             for kind in TREE_KINDS {
@@ -303,7 +309,8 @@ fn lock_member(
     match disk.lock(&lock) {
         Ok(lock) => Ok(Some(lock)),
         Err(StorageError::Locked { .. }) => Err(RestoreError::SourceInUse { path: path.into() }),
-        // Machine images are mounted read-only. If a member writes all the same, checksums fail.
+        // Machine images are mounted read-only, so continue without the lock. If a member is
+        // writing after all, the checksums will fail.
         Err(StorageError::Io { source, .. })
             if matches!(
                 source.kind(),
@@ -370,8 +377,8 @@ fn find_wal(
     }
 }
 
-/// Whether the log contains the last entry that the store has applied. By Raft's log matching property
-/// the entries after it then continue the store's history.
+/// Whether the log contains the last entry that the store has applied. By Raft's log matching
+/// property the entries after it then continue the store's history.
 fn continues(log: &GroupLog, meta: &GroupMeta) -> bool {
     if meta.applied == log.start.0 {
         return meta.term == log.start.1;

@@ -1,6 +1,6 @@
-//! What a member's tasks tell people of: log lines and metrics. Nothing is done about any of it.
+//! Turns the events of a member's tasks into log output and metrics.
 
-use super::Ways;
+use super::Router;
 use crate::multiraft::snapshots::InstallStep;
 use crate::multiraft::wire::NodeMessage;
 use crate::node::effect::Told;
@@ -8,10 +8,10 @@ use crate::types::NodeId;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-impl Ways {
-    pub(super) fn tell(&self, told: Told) {
+impl Router {
+    pub(super) fn report_event(&self, event: Told) {
         let (metrics, telling) = (&self.shared.metrics, &self.shared.telling);
-        match told {
+        match event {
             Told::Note(group, note) => telling.note(group, &note),
             Told::Difference(group, found) => telling.difference(group, &found),
             Told::News(news) => telling.news(&news),
@@ -70,13 +70,13 @@ impl Ways {
         }
     }
 
-    /// The fetch of a state goes on here.
-    pub(super) fn installs(&self, step: &InstallStep) {
+    /// Records a step of receiving a Raft snapshot.
+    pub(super) fn record_install_step(&self, step: &InstallStep) {
         let (metrics, now) = (&self.shared.metrics, self.shared.io.clock.now());
         match step {
             InstallStep::Begin { group, .. } => {
-                // It comes from whoever led when it was offered; a leader that has changed since
-                // then only mislabels a figure.
+                // Assume that the snapshot comes from the current leader. If the leader has changed
+                // since the offer, only a metric is mislabelled.
                 let from = self.shared.figures(*group).map(|figures| figures.leader);
                 metrics.snapshot_receive_begun(*group, from.unwrap_or_default(), now);
             }
@@ -90,8 +90,9 @@ impl Ways {
         }
     }
 
-    /// A follower has been sent the last piece of a state, or that there is none any more.
-    pub(super) fn piece_sent(&self, to: NodeId, message: &NodeMessage) {
+    /// Records the end of a snapshot transfer, if `message` is its last chunk or reports that the
+    /// snapshot is gone.
+    pub(super) fn record_chunk_sent(&self, to: NodeId, message: &NodeMessage) {
         let (group, is_ok) = match message {
             NodeMessage::SnapshotChunk(chunk) if chunk.last => (chunk.group, true),
             NodeMessage::SnapshotGone { group, .. } => (*group, false),

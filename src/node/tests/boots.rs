@@ -23,7 +23,7 @@ fn disk_of(disk: &Arc<MemDisk>) -> Arc<dyn Disk> {
     disk.clone()
 }
 
-/// Checkpoints every few entries, and next to nothing after them in the log.
+/// Checkpoints every few entries, and trims almost all checkpointed entries from the Raft log.
 fn keeps_little(config: &mut BootConfig) {
     config.checkpoint.tail_entries = 5;
     config.core.trim.keep_entries = 2;
@@ -56,7 +56,7 @@ fn founding_survives_a_crash_at_every_operation() {
     assert!(cut > 10, "only {cut} crashes");
 }
 
-/// What a killed process has removed can come back with a later power failure.
+/// Files that a killed process removed without syncing can reappear after a later power failure.
 #[test]
 fn a_second_founding_survives_being_killed_and_a_third_a_power_failure() {
     let cut = |disk: &Arc<MemDisk>, nth| {
@@ -137,17 +137,17 @@ fn a_log_that_was_lost_or_put_back_is_refused() {
         to.sync_dir(Path::new(dir)).unwrap();
     };
     let boot_config = |cluster: &Cluster| cluster.nodes[&id].config.clone();
-    // An old log beside a new store.
+    // An old WAL with a new store.
     let mixed = Arc::new(disk.fork());
     copy(&old, &mixed, "/data/member/wal");
     let error = boot(disk_of(&mixed), boot_config(&cluster)).unwrap_err();
     assert!(matches!(error, BootError::LogLost { .. }), "{error}");
-    // An old store beside a new log.
+    // An old store with a new WAL.
     let mixed = Arc::new(disk.fork());
     copy(&old, &mixed, "/data/member/snap");
     let error = boot(disk_of(&mixed), boot_config(&cluster)).unwrap_err();
     assert!(matches!(error, BootError::Gap { .. }), "{error}");
-    // No log at all.
+    // No WAL at all.
     let mixed = Arc::new(disk.fork());
     for path in mixed.files() {
         if path.starts_with("/data/member/wal") {
@@ -169,14 +169,15 @@ fn a_destroyed_groups_log_stays_while_the_newest_checkpoint_knows_the_group() {
     cluster.settle(1);
     cluster.call(id, root(create("young"))).expect("a second group");
     cluster.run(500);
-    // The older checkpoint does not know the group, and when the newest is durable it is gone.
+    // The older checkpoint does not contain the group. The newer one does, but the group is
+    // destroyed before that checkpoint is durable.
     let job = cluster.begin_checkpoint(id);
     let destroyed =
         cluster.ask(id, root(RootCommand::DestroyKeyspace { group: GroupId(2), only_in: None }));
     cluster.wait(destroyed).expect("the group ends");
     cluster.finish_checkpoint(id, job);
     cluster.run(500);
-    // What has time until something else is written is written now.
+    // This write flushes the WAL records that were deferred until the next batch.
     cluster.write(id, GroupId::ROOT, "k", "v").expect("group 1 goes on");
     cluster.crash(id);
     cluster.start(id).expect("the store has a group and the log has it too");
@@ -184,7 +185,7 @@ fn a_destroyed_groups_log_stays_while_the_newest_checkpoint_knows_the_group() {
     assert_eq!(cluster.member(id).core.group_ids().count(), 1);
 }
 
-/// Takes a group out of a log, as if nothing of it had been synced yet.
+/// Removes a group from the WAL, as if none of its records had been synced.
 fn forget_in_log(disk: &Arc<MemDisk>, config: &BootConfig, group: GroupId) {
     let dir = config.wal_path();
     let (wal, logs) = Wal::open(disk_of(disk), &dir, config.wal).unwrap();

@@ -31,7 +31,7 @@ pub struct Node {
     pub config: BootConfig,
     pub boots: u64,
     todo: VecDeque<Action>,
-    /// What is to be applied waits here while it is there.
+    /// While this is `Some`, apply jobs are held here instead of being run.
     pub held_applies: Option<Vec<ApplyJob>>,
     pub stopped: Option<StopReason>,
     pub refused: u64,
@@ -63,7 +63,7 @@ pub fn group_ids(n: u64) -> Vec<GroupId> {
 }
 
 impl Cluster {
-    /// Nobody yet.
+    /// Creates a cluster without members.
     pub fn empty(tune: fn(&mut BootConfig)) -> Cluster {
         Cluster {
             nodes: BTreeMap::new(),
@@ -76,7 +76,7 @@ impl Cluster {
         }
     }
 
-    /// `n` members with `groups` groups, all started.
+    /// Creates and starts `n` members with `groups` groups.
     pub fn new(n: u64, groups: u64, tune: fn(&mut BootConfig)) -> Cluster {
         let (cluster, rows) = founders(n);
         let mut this = Cluster::empty(tune);
@@ -87,7 +87,7 @@ impl Cluster {
         this
     }
 
-    /// The same, once every group has a leader.
+    /// Like `new`, and waits until every group has a leader.
     pub fn settled(n: u64, groups: u64, tune: fn(&mut BootConfig)) -> Cluster {
         let mut this = Cluster::new(n, groups, tune);
         this.settle(groups);
@@ -98,7 +98,7 @@ impl Cluster {
         self.add_on(MemDisk::new(seed), id, cluster, founding, seed);
     }
 
-    /// A member on whatever `disk` holds.
+    /// Adds and starts a member on an existing `disk`.
     pub fn add_on(
         &mut self,
         disk: MemDisk,
@@ -137,7 +137,7 @@ impl Cluster {
         config.core.origin = config.core.origin * 1000 + node.boots;
         config.core.seed = config.core.origin;
         if node.boots > 1 {
-            // What a real start would draw anew, and a recovered directory ignores.
+            // A real start generates a new incarnation, which an existing data directory ignores.
             config.core.incarnation = Incarnation(config.core.incarnation.0 + 0x100 * node.boots);
         }
         let disk: Arc<dyn Disk> = node.disk.clone();
@@ -156,7 +156,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Power failure.
+    /// Simulates a power failure of the member.
     pub fn crash(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("a known node");
         node.disk.crash();
@@ -178,7 +178,7 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass.
+    /// Runs the cluster for `ms` of virtual time.
     pub fn run(&mut self, ms: u64) {
         for _ in 0..ms / STEP_MS {
             self.tick();
@@ -194,7 +194,7 @@ impl Cluster {
         }
     }
 
-    /// Stops right after the turn in which it happens.
+    /// Runs until `done` returns true, checking after every iteration.
     pub fn turn_until(&mut self, what: &str, mut done: impl FnMut(&Cluster) -> bool) {
         for n in 0..10_000 {
             if n % TURNS_PER_STEP == 0 {
@@ -216,14 +216,15 @@ impl Cluster {
         }
     }
 
-    /// Turns within one moment.
+    /// Runs `n` iterations without advancing the time.
     pub fn turns(&mut self, n: usize) {
         for _ in 0..n {
             self.turn();
         }
     }
 
-    /// One turn of every member: everything that has arrived, then one step of everything open.
+    /// Runs one iteration on every member: delivers all pending input to the core, then steps the
+    /// workers.
     fn turn(&mut self) {
         for id in self.ids() {
             for (&(from, to), wire) in &mut self.wires {
@@ -261,7 +262,7 @@ impl Cluster {
                     held.push(job);
                     continue;
                 }
-                // It hears of it with its next turn.
+                // The core handles the action in its next iteration.
                 (Effect::Core(action), _) => {
                     node.todo.push_back(action);
                     continue;
@@ -271,7 +272,7 @@ impl Cluster {
             match effect {
                 Some(Effect::Publish(batch)) => self.act(id, member, publish(batch)),
                 Some(Effect::Send { to, message } | Effect::SendPiece { to, message }) => {
-                    // Through bytes, as a real network would.
+                    // Encode and decode the message, as a real network would.
                     let mut bytes = BytesMut::new();
                     message.encode(&mut bytes);
                     let message = NodeMessage::decode(&bytes.freeze()).expect("what was encoded");
@@ -290,15 +291,16 @@ impl Cluster {
         }
     }
 
-    /// What the lanes do within one turn: a write of the log or its sync, all that changes the state and
-    /// one step of its upkeep, all that waits for the store and one step of a checkpoint.
+    /// Steps the workers for one iteration. The WAL worker does one write or sync and any reads
+    /// that follow. The apply worker runs all of its jobs and one maintenance step. The store
+    /// worker runs its jobs up to the next checkpoint step.
     fn lanes(&mut self, id: NodeId, member: &mut Engine) {
         let now_ms = self.now_ms;
         let is_read = |member: &Engine| matches!(member.log.next(), Some(LogJob::Read(_)));
         let mut is_first = true;
         while std::mem::take(&mut is_first) || is_read(member) {
-            let told = member.log.step().expect("no faults").map(Effect::Core);
-            self.act(id, member, told.into_iter().collect());
+            let result = member.log.step().expect("no faults").map(Effect::Core);
+            self.act(id, member, result.into_iter().collect());
         }
         let mut is_job = true;
         while is_job {
@@ -314,7 +316,7 @@ impl Cluster {
         }
     }
 
-    /// What waited is applied, and nothing waits any more.
+    /// Runs the held apply jobs and stops holding new ones.
     pub fn apply_held(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("a known node");
         let mut member = node.member.take().expect("a running node");
@@ -328,7 +330,7 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("known").member = Some(member);
     }
 
-    /// Freezes the state of this moment; nothing of it is written before `finish_checkpoint`.
+    /// Begins a checkpoint of the current state. Nothing is written until `finish_checkpoint`.
     pub fn begin_checkpoint(&mut self, id: NodeId) -> CheckpointJob {
         let node = self.nodes.get_mut(&id).expect("a known node");
         let member = node.member.as_mut().expect("a running node");
@@ -377,7 +379,8 @@ impl Cluster {
         });
     }
 
-    /// Waits until `id` follows a leader that lives: what it forwards to a dead one is lost.
+    /// Waits until `id` knows a live leader in every group, because proposals forwarded to a dead
+    /// leader are lost.
     pub fn settle_at(&mut self, id: NodeId, groups: u64) {
         self.run_until("a leader that lives", 20_000, |cluster| {
             group_ids(groups).iter().all(|&group| {
@@ -414,7 +417,7 @@ impl Cluster {
         self.answers[&token].clone()
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits for the response.
     pub fn call(
         &mut self,
         id: NodeId,
@@ -424,7 +427,7 @@ impl Cluster {
         self.wait(token)
     }
 
-    /// Puts, and waits for the answer.
+    /// Puts a key and waits for the response.
     pub fn write(
         &mut self,
         id: NodeId,
@@ -442,7 +445,7 @@ impl Cluster {
         }
     }
 
-    /// All members have applied the same and agree on the state.
+    /// Waits until all running members have the same applied index and state hash.
     pub fn converge(&mut self, groups: u64) {
         self.run_until("the same state everywhere", 60_000, |cluster| {
             group_ids(groups).iter().all(|&group| {
@@ -458,7 +461,8 @@ impl Cluster {
     }
 }
 
-/// A cluster with something of everything in its two groups.
+/// Returns a cluster whose two groups have some history: overwritten keys, a lease and a
+/// compaction.
 pub fn lived() -> Cluster {
     let mut cluster = Cluster::new(3, 2, |config| {
         config.checkpoint.tail_entries = 40;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 const STORE: &str = "/data/member/snap/db";
 
-/// Writes `per_step` keys in each step for `ms`. Returns the longest time that an applied entry was not in the file.
+/// Writes `per_step` keys in each step for `ms`. Returns the longest time that an applied entry was
+/// not in the file.
 fn greatest_age(cluster: &mut Cluster, id: NodeId, groups: u64, per_step: u64, ms: u64) -> u64 {
     let mut missing: VecDeque<(u64, GroupId, LogIndex)> = VecDeque::new();
     let (mut greatest, mut n) = (0, 0);

@@ -1,4 +1,4 @@
-//! Full disks. `Cluster` panics on any storage error, so each test also shows that no member ends.
+//! Full disks. `Cluster` panics on any storage error, so each test also shows that no member stops.
 
 use super::cluster::Cluster;
 use crate::io::{Disk, OpenMode};
@@ -43,7 +43,7 @@ fn put_keys(cluster: &mut Cluster, id: NodeId, count: u64, lease: LeaseId) {
     (0..count)
         .step_by(100)
         .for_each(|n| put_hundred(cluster, id, n, lease).expect("there is room"));
-    rest(cluster, 2_000);
+    run_with_upkeep(cluster, 2_000);
 }
 
 fn deletion(from: u64, to: u64) -> DeleteRangeRequest {
@@ -56,8 +56,8 @@ fn compact(cluster: &mut Cluster, id: NodeId) {
     assert!(matches!(done, Ok(_) | Err(ApiError::Compacted)), "{done:?}");
 }
 
-/// Lets time pass, with the WAL upkeep that the shell does between batches.
-fn rest(cluster: &mut Cluster, ms: u64) {
+/// Runs the cluster for `ms`, including the WAL maintenance that the runtime does between batches.
+fn run_with_upkeep(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 100 {
         cluster.run(100);
         for member in cluster.nodes.values_mut().filter_map(|node| node.member.as_mut()) {
@@ -66,7 +66,7 @@ fn rest(cluster: &mut Cluster, ms: u64) {
     }
 }
 
-/// Another program takes all of the member's disk but `left` bytes.
+/// Simulates another program filling the member's disk, except for `left` bytes.
 fn fill(cluster: &Cluster, id: NodeId, left: u64) {
     let disk = &cluster.nodes[&id].disk;
     disk.set_capacity(Some(disk.used_bytes() + left));
@@ -91,14 +91,14 @@ fn follow_the_advice(cluster: &mut Cluster, id: NodeId, count: u64) -> u64 {
             Err(error) => panic!("after {from} keys: {error:?}"),
         }
         compact(cluster, id);
-        rest(cluster, 100);
+        run_with_upkeep(cluster, 100);
     }
     refused
 }
 
 fn accepts_writes_again(cluster: &mut Cluster, id: NodeId) {
     for _ in 0..60 {
-        rest(cluster, 1_000);
+        run_with_upkeep(cluster, 1_000);
         if cluster.write(id, ROOT, "again", "v").is_ok() {
             return;
         }
@@ -112,10 +112,10 @@ fn a_disk_without_a_free_byte_is_emptied_by_following_the_errors() {
         let mut cluster = Cluster::settled(members, 1, small_reserve);
         let id = cluster.leader(ROOT).unwrap();
         put_keys(&mut cluster, id, 4_000, LeaseId::NONE);
-        // The other program also takes what the members give back.
+        // The other program also takes any space that the members free.
         for _ in 0..80 {
             cluster.ids().into_iter().for_each(|id| fill(&cluster, id, 0));
-            rest(&mut cluster, 100);
+            run_with_upkeep(&mut cluster, 100);
         }
         assert_eq!(cluster.write(id, ROOT, "more", "v"), Err(ApiError::NoSpace));
         assert_eq!(alarmed(&cluster, id), cluster.ids());
@@ -139,7 +139,7 @@ fn a_cluster_that_its_clients_have_filled_is_emptied_through_a_follower() {
     let mut count = 0;
     while put_hundred(&mut cluster, id, count, LeaseId::NONE).is_ok() {
         count += 100;
-        rest(&mut cluster, 100);
+        run_with_upkeep(&mut cluster, 100);
     }
     assert!(count > 2_000, "{count} keys");
     follow_the_advice(&mut cluster, id, count);
@@ -155,12 +155,12 @@ fn one_full_member_does_not_block_the_others() {
         let full = cluster.ids().into_iter().find(|id| (*id == leader) == is_leader).unwrap();
         put_keys(&mut cluster, leader, 100, LeaseId::NONE);
         fill(&cluster, full, 0);
-        rest(&mut cluster, 2_000);
+        run_with_upkeep(&mut cluster, 2_000);
         let healthy = cluster.leader(ROOT).unwrap();
         assert_ne!(healthy, full);
         assert_eq!(cluster.write(full, ROOT, "k", "v"), Err(ApiError::NoSpace));
         put_keys(&mut cluster, healthy, 2_000, LeaseId::NONE);
-        rest(&mut cluster, 5_000);
+        run_with_upkeep(&mut cluster, 5_000);
         assert_eq!(alarmed(&cluster, healthy), []);
         assert_eq!(cluster.view(full, ROOT).live_keys(), 100);
         cluster.nodes[&full].disk.set_capacity(None);
@@ -177,9 +177,9 @@ fn a_full_member_that_the_quorum_needs_raises_the_alarm_until_the_third_is_back(
     put_keys(&mut cluster, leader, 100, LeaseId::NONE);
     cluster.crash(others[0]);
     fill(&cluster, others[1], 0);
-    rest(&mut cluster, 2_000);
+    run_with_upkeep(&mut cluster, 2_000);
     cluster.write(leader, ROOT, "last", "v").expect("the full follower accepts it when it must");
-    rest(&mut cluster, 10_000);
+    run_with_upkeep(&mut cluster, 10_000);
     assert_eq!(alarmed(&cluster, leader), [others[1]]);
     ask(&mut cluster, leader, Command::DeleteRange(deletion(0, 10))).expect("deletions go on");
     cluster.start(others[0]).unwrap();
@@ -195,19 +195,20 @@ fn a_follower_without_room_for_a_deletion_holds_its_checkpoint_back() {
     fill(&cluster, full, 0);
     ask(&mut cluster, leader, Command::DeleteRange(deletion(0, 2_999)))
         .expect("the leader has room");
-    rest(&mut cluster, 3_000);
+    run_with_upkeep(&mut cluster, 3_000);
     assert!(cluster.member(full).state.applier.is_held_back());
     assert_eq!(cluster.view(full, ROOT).live_keys(), 1);
 
-    // It starts in that state, and what it says is missing is enough.
+    // The member restarts on the full disk, and freeing the amount that it reports as missing is
+    // enough.
     cluster.crash(full);
     cluster.start(full).expect("it starts on a full disk");
-    rest(&mut cluster, 5_000);
+    run_with_upkeep(&mut cluster, 5_000);
     let missing = cluster.member(full).state.applier.space().missing_bytes;
     let disk = cluster.nodes[&full].disk.clone();
     assert!(missing > 0);
     fill(&cluster, full, disk.free_bytes(Path::new("/data")).unwrap() + missing);
-    rest(&mut cluster, 2_000);
+    run_with_upkeep(&mut cluster, 2_000);
     assert_eq!(cluster.member(full).state.applier.unsaved_entries(), 0);
     assert!(cluster.member(full).state.applier.store().verify().unwrap().is_clean());
 }
@@ -220,14 +221,14 @@ fn a_lease_too_large_to_revoke_expires_and_is_compacted_in_memory() {
     cluster.write(id, ROOT, &key(9_000), "v").unwrap();
     put_keys(&mut cluster, id, 3_000, lease);
     fill(&cluster, id, 0);
-    rest(&mut cluster, 2_000);
+    run_with_upkeep(&mut cluster, 2_000);
     let revoked = ask(&mut cluster, id, Command::LeaseRevoke { ids: vec![lease], leader: None });
     assert!(matches!(revoked, Err(ApiError::DeleteTooLarge { .. })), "{revoked:?}");
-    rest(&mut cluster, 15_000);
+    run_with_upkeep(&mut cluster, 15_000);
     assert_eq!(cluster.view(id, ROOT).live_keys(), 1);
     assert!(cluster.member(id).state.applier.is_held_back());
     assert_eq!(cluster.call(id, |token| Action::Defragment { token }), Err(ApiError::NoSpace));
-    // Tombstones go with a compaction at a later revision than theirs.
+    // Tombstones are removed only by a compaction at a later revision than their own.
     compact(&mut cluster, id);
     ask(&mut cluster, id, Command::DeleteRange(deletion(9_000, 9_001))).unwrap();
     compact(&mut cluster, id);
@@ -243,10 +244,10 @@ fn space_is_kept_for_the_expiry_of_leases() {
     let mut count = 0;
     while put_hundred(&mut cluster, id, count, lease).is_ok() {
         count += 100;
-        rest(&mut cluster, 100);
+        run_with_upkeep(&mut cluster, 100);
     }
     for _ in 0..250 {
-        rest(&mut cluster, 100);
+        run_with_upkeep(&mut cluster, 100);
         assert!(!cluster.member(id).state.applier.is_held_back());
     }
     assert!(count > 2_000 && cluster.view(id, ROOT).live_keys() == 0, "{count} keys");
@@ -266,7 +267,7 @@ fn a_snapshot_that_does_not_fit_is_fetched_when_there_is_room() {
     put_keys(&mut cluster, leader, 100, LeaseId::NONE);
     fill(&cluster, full, RESERVE);
     cluster.start(full).unwrap();
-    rest(&mut cluster, 8_000);
+    run_with_upkeep(&mut cluster, 8_000);
     assert_eq!(cluster.view(full, ROOT).live_keys(), 100);
     cluster.nodes[&full].disk.set_capacity(None);
     cluster.run_until("the snapshot is durable", 60_000, |cluster| {
@@ -280,7 +281,7 @@ fn a_batch_that_finds_no_room_waits_for_it() {
     let mut cluster = Cluster::settled(1, 1, small_reserve);
     let id = cluster.ids()[0];
     cluster.write(id, ROOT, "first", "v").unwrap();
-    // The member has not noticed yet, and has no spare segment.
+    // The member has not noticed the full disk yet, and has no spare segment.
     fill(&cluster, id, 0);
     let token = cluster.put(id, ROOT, "large", &"v".repeat(1 << 20));
     cluster.run(2_000);

@@ -1,4 +1,5 @@
-//! Whole members over disks in memory, driven by a small loop: no faults but those a test makes.
+//! Tests of whole members on in-memory disks, driven by a simple loop. The only faults are those
+//! that a test injects.
 
 mod backpressure;
 mod boots;

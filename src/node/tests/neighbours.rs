@@ -1,4 +1,4 @@
-//! What a busy keyspace means for the others.
+//! The effect of a busy keyspace on other keyspaces.
 
 use super::cluster::Cluster;
 use crate::multiraft::turn::ApplyJob;

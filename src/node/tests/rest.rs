@@ -1,4 +1,4 @@
-//! Groups that nobody uses.
+//! Quiescence and eviction of idle groups.
 
 use super::cluster::{Cluster, group_ids};
 use crate::multiraft::wire::{NodeMessage, Pulse};
@@ -8,18 +8,18 @@ use crate::types::{Command, GroupId, Incarnation, LeaseId, NodeId, Term};
 const GROUPS: u64 = 12;
 const SOME: GroupId = GroupId(5);
 
-fn come_to_rest(cluster: &mut Cluster) {
+fn wait_until_quiesced(cluster: &mut Cluster) {
     cluster.run_until("rest everywhere", 10_000, |cluster| {
         let mut members = cluster.nodes.values().filter_map(|node| node.member.as_ref());
         members.all(|member| member.core.awake_groups() == 1)
     });
 }
 
-fn resting() -> Cluster {
+fn quiesced_cluster() -> Cluster {
     let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.rests.woken_per_tick = 2);
-    // Until each member has been given its share to lead.
+    // Wait until leadership is balanced across the members.
     cluster.run(6_000);
-    come_to_rest(&mut cluster);
+    wait_until_quiesced(&mut cluster);
     cluster
 }
 
@@ -32,8 +32,8 @@ fn term(cluster: &Cluster, id: NodeId) -> Term {
 }
 
 #[test]
-fn they_send_nothing_and_serve_at_once() {
-    let mut cluster = resting();
+fn quiesced_groups_send_nothing_and_serve_at_once() {
+    let mut cluster = quiesced_cluster();
     let sent = |cluster: &Cluster| -> u64 {
         cluster.ids().into_iter().map(|id| cluster.member(id).core.counters().1).sum()
     };
@@ -47,17 +47,17 @@ fn they_send_nothing_and_serve_at_once() {
 }
 
 #[test]
-fn they_outlive_a_member_and_bring_it_up_to_date_unasked() {
-    let mut cluster = resting();
+fn quiesced_groups_survive_a_member_and_catch_it_up_without_requests() {
+    let mut cluster = quiesced_cluster();
     let (gone, stays) = (cluster.leader(SOME).unwrap(), follower(&cluster));
     cluster.crash(gone);
     cluster.run_until("other leaders", 6_000, |cluster| {
         group_ids(GROUPS).iter().all(|group| cluster.leader(*group).is_some())
     });
     cluster.write(stays, SOME, "a", "1").unwrap();
-    come_to_rest(&mut cluster);
+    wait_until_quiesced(&mut cluster);
     cluster.start(gone).unwrap();
-    come_to_rest(&mut cluster);
+    wait_until_quiesced(&mut cluster);
     assert_eq!(cluster.value(gone, SOME, "a").unwrap(), "1");
     cluster.run_until("it leads again", 7_000, |cluster| cluster.leader(SOME) == Some(gone));
 }
@@ -65,18 +65,18 @@ fn they_outlive_a_member_and_bring_it_up_to_date_unasked() {
 #[test]
 fn a_follower_that_is_back_before_it_was_missed_causes_no_election() {
     let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.pre_vote = false);
-    come_to_rest(&mut cluster);
+    wait_until_quiesced(&mut cluster);
     let id = follower(&cluster);
     let before = term(&cluster, id);
     cluster.crash(id);
     cluster.start(id).unwrap();
-    come_to_rest(&mut cluster);
+    wait_until_quiesced(&mut cluster);
     assert_eq!(term(&cluster, id), before);
 }
 
 #[test]
 fn a_follower_that_expects_more_heartbeats_keeps_nobody_awake() {
-    let mut cluster = resting();
+    let mut cluster = quiesced_cluster();
     let (leader, from) = (cluster.leader(SOME).unwrap(), follower(&cluster));
     cluster.write(from, SOME, "a", "1").unwrap();
     for _ in 0..20 {
@@ -92,7 +92,7 @@ fn a_follower_that_expects_more_heartbeats_keeps_nobody_awake() {
 
 #[test]
 fn a_leader_that_is_left_alone_steps_down() {
-    let mut cluster = resting();
+    let mut cluster = quiesced_cluster();
     let leader = cluster.leader(SOME).unwrap();
     cluster.ids().into_iter().filter(|id| *id != leader).for_each(|id| cluster.crash(id));
     cluster.run_until("no leader", 5_000, |cluster| cluster.leader(SOME).is_none());
@@ -100,9 +100,9 @@ fn a_leader_that_is_left_alone_steps_down() {
 
 #[test]
 fn a_lease_ends_in_its_time() {
-    let mut cluster = resting();
+    let mut cluster = quiesced_cluster();
     let id = follower(&cluster);
-    // Until its leader has folded it.
+    // Wait until the leader has evicted the group.
     cluster.run(3_000);
     let command = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 10 };
     cluster.call(id, |token| Action::Propose { group: SOME, token, command }).unwrap();
@@ -113,8 +113,8 @@ fn a_lease_ends_in_its_time() {
 }
 
 #[test]
-fn a_follower_does_not_sleep_on_under_one_who_has_handed_over() {
-    let mut cluster = resting();
+fn a_quiesced_follower_wakes_after_a_transfer_that_it_missed() {
+    let mut cluster = quiesced_cluster();
     let (old, sleeper) = (cluster.leader(SOME).unwrap(), follower(&cluster));
     let to = cluster.ids().into_iter().find(|id| ![old, sleeper].contains(id)).unwrap();
     cluster.cut.extend([(old, sleeper), (to, sleeper)]);
@@ -128,7 +128,7 @@ fn a_follower_does_not_sleep_on_under_one_who_has_handed_over() {
 }
 
 #[test]
-fn their_logs_are_kept_for_a_member_that_is_away_and_go_when_it_has_them() {
+fn quiesced_logs_are_kept_until_a_down_member_has_caught_up() {
     let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.trim.keep_entries = 1_000);
     cluster.run(6_000);
     let (id, away) = (cluster.leader(SOME).unwrap(), follower(&cluster));

@@ -1,4 +1,4 @@
-//! Clusters that begin with what a lost one has left on a disk.
+//! Restoring a cluster from the files that a lost cluster left on disk.
 
 use super::cluster::{Cluster, founders, group_ids, lived, url};
 use crate::io::{Disk, MemDisk, OpenMode};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 const DB: &str = "/data/member/snap/db";
 
-/// The members of the cluster to restore into: the old URLs, another token.
+/// Returns the members of the cluster to restore into, which have the old URLs and a new token.
 pub fn new_rows(n: u64) -> Vec<Row> {
     let row = |n| Row { id: member_id(&url(n), "new", None), peer_urls: url(n), ..Row::default() };
     (1..=n).map(row).collect()
@@ -132,7 +132,7 @@ fn a_survivor_has_all_of_a_group_that_no_checkpoint_holds_yet() {
     let (id, group) = (old.ids()[0], GroupId(2));
     let command = RootCommand::CreateKeyspace { name: "young".to_string(), quota_bytes: 0 };
     let create = |token| Action::ProposeRoot { token, command };
-    // It does not end, and no other begins.
+    // This checkpoint never finishes, which keeps any other from starting.
     let _checkpoint = old.begin_checkpoint(id);
     old.call(id, create).expect("a second group");
     old.write(id, group, "young", "words").expect("it takes writes");

@@ -1,4 +1,4 @@
-//! The tasks around the core, over tokio and a disk in memory.
+//! Tests of the async runtime, on tokio with an in-memory disk.
 
 use super::cluster::{founders, group_ids};
 use crate::io::mem_disk::{Fault, FaultKind, FaultOp};
@@ -14,9 +14,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Found by the simulator: the task that writes checkpoints had failed and ended, the applier
-/// waited for the end of its checkpoint, and after the time for an orderly stop the process ended
-/// as if it had been asked to.
+/// When the store task fails during a checkpoint, the apply task must not wait for that checkpoint.
+/// Otherwise the shutdown would time out, and the storage error would be reported as a requested
+/// stop.
 #[tokio::test]
 async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
     let disk = MemDisk::new(1);
@@ -49,7 +49,7 @@ async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
             PutRequest { key: Bytes::copy_from_slice(&n.to_be_bytes()), ..PutRequest::default() };
         match running.handle.propose(Command::Put(put)).await {
             Err(ApiError::Stopped) => break,
-            // Before the election.
+            // Puts can fail until the first election, so keep trying.
             _ => io.clock.sleep_until(io.clock.now() + Duration::from_millis(5)).await,
         }
     }

@@ -1,4 +1,4 @@
-//! Room: what the quota lets in, what makes room again, and who says so.
+//! Quotas, the NOSPACE alarm, and reclaiming space.
 
 use super::cluster::Cluster;
 use crate::multiraft::turn::ApplyJob;
@@ -51,7 +51,8 @@ fn alarmed(cluster: &Cluster, id: NodeId) -> Vec<NodeId> {
     alarms.into_iter().map(|(member, _)| member).collect()
 }
 
-/// As in etcd's own test of the alarm: 13 pages, a page at a time into one key.
+/// Mirrors etcd's own alarm test: a quota of 13 pages, filled by writing one page at a time to one
+/// key.
 #[test]
 fn a_quota_that_is_met_is_left_by_compacting_defragmenting_and_disarming() {
     let mut cluster = Cluster::new(1, 1, |config| config.core.quota_bytes = 13 * 4096);
@@ -82,7 +83,8 @@ fn a_disarmed_alarm_stays_off_until_the_next_write() {
     cluster.crash(full);
     cluster.nodes.get_mut(&full).unwrap().config.core.quota_bytes = 50_000;
     cluster.start(full).expect("it starts");
-    // The full member refuses a write that it is asked for, and learns of others from the Raft log.
+    // The full member refuses a write from its own client. It learns of a write through the leader
+    // from the Raft log.
     for (asked, is_accepted) in [(full, false), (leader, true)] {
         cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
         disarm(&mut cluster, leader);
@@ -94,7 +96,7 @@ fn a_disarmed_alarm_stays_off_until_the_next_write() {
 }
 
 #[test]
-fn what_is_on_its_way_counts_as_well() {
+fn pending_writes_count_against_the_quota() {
     const QUOTA: u64 = 2 << 20;
     let mut cluster = Cluster::new(1, 1, |config| config.core.quota_bytes = QUOTA);
     let id = cluster.ids()[0];
@@ -117,7 +119,7 @@ fn the_alarm_ends_by_itself_once_there_is_room() {
         n += 1;
         assert!(n < 100, "2 MB into 1 MiB");
     }
-    // All are full: each says so for itself, asked or not.
+    // All members are full, and each raises its own alarm even if it received no client request.
     let ids = cluster.ids();
     cluster.run_until("every member raises its alarm", 5_000, |cluster| {
         ids.iter().all(|id| !alarmed(cluster, *id).is_empty())
@@ -135,7 +137,7 @@ fn the_alarm_ends_by_itself_once_there_is_room() {
 }
 
 #[test]
-fn what_only_memory_holds_has_its_place_on_the_disk() {
+fn disk_space_is_reserved_for_writes_not_yet_checkpointed() {
     const RESERVE: u64 = 8 << 20;
     let mut cluster = Cluster::new(1, 1, |config| config.core.disk_reserve_bytes = RESERVE);
     let id = cluster.ids()[0];
@@ -145,7 +147,7 @@ fn what_only_memory_holds_has_its_place_on_the_disk() {
     let fits = |n: &i32| put(&mut cluster, id, &format!("k{n:03}"), 100_000).is_ok();
     let taken = (0..500).take_while(fits).count();
     assert!((10..500).contains(&taken), "{taken} of 100 KB each into 8 MB");
-    // The store writes what it has taken.
+    // Let the store checkpoint the accepted writes.
     cluster.run(3_000);
     let free = capacity - disk.used_bytes()
         + cluster.member(id).state.applier.store().reserve_file_bytes();
@@ -168,7 +170,7 @@ fn a_full_disk_is_a_quota_too() {
     delete(&mut cluster, id, "k", "l");
     compact(&mut cluster, id);
     cluster.run(3_000);
-    // The disk is as full as before, and a start needs no room.
+    // The disk is still full, but a restart needs no free space.
     cluster.crash(id);
     cluster.start(id).expect("it starts on a full disk");
     cluster.run(1_000);
@@ -178,7 +180,8 @@ fn a_full_disk_is_a_quota_too() {
     put(&mut cluster, id, "more", 10).expect("there is room again");
 }
 
-/// A store of 40 revisions of 400 keys, of which the last is left.
+/// Returns a cluster of `n` members whose store has 10 versions of each of 100 keys, and its
+/// leader.
 fn loose_store(n: u64) -> (Cluster, NodeId) {
     let mut cluster = Cluster::new(n, 2, |config| config.store.cache_bytes = 1 << 20);
     cluster.settle(2);
@@ -221,7 +224,7 @@ fn defragmenting_gives_the_files_space_back_while_others_write() {
     assert_eq!(cluster.wait(third), Ok(Answer::Defragmented { began: true }));
     let (after, in_use) = sizes(&cluster, id);
     assert!(after < before / 4, "{after} of {before}");
-    // What a checkpoint writes anew each time needs its place twice.
+    // Allow for the pages that every checkpoint rewrites, which take up space twice.
     assert!(after <= in_use + (64 << 10), "{in_use} in use of {after}");
     let report = cluster.member(id).state.applier.store().verify().unwrap();
     assert!(report.is_clean(), "{report:?}");
@@ -265,9 +268,10 @@ fn a_file_that_is_much_too_long_is_shortened_by_itself() {
     );
 }
 
-/// A member that comes back reads long stretches of the log at once, and each entry may change a page of its own.
+/// A restarted member replays long runs of log entries in one job, and each entry may dirty a
+/// different page.
 #[test]
-fn a_long_job_is_applied_as_memory_bears_it() {
+fn a_long_apply_job_is_split_to_bound_memory() {
     const KEYS: u64 = 4_000;
     let mut cluster = Cluster::new(1, 1, |_| {});
     let id = cluster.ids()[0];
@@ -276,7 +280,7 @@ fn a_long_job_is_applied_as_memory_bears_it() {
         cluster.member(id).state.applier.meta(ROOT).expect("it is there").applied
     };
     let first = applied(&other).next();
-    // Neighbours are far apart in time.
+    // Scatter the writes, so that adjacent keys are written far apart in time.
     let key = |n: u64| format!("{:05}", n * 1_237 % KEYS);
     for round in 0..2 {
         let value = format!("{round}").repeat(300);

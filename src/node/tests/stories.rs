@@ -17,7 +17,7 @@ fn revision(answer: Result<Answer, ApiError>) -> i64 {
     }
 }
 
-/// Lease 5, asked of that member.
+/// Grants lease 5 through member `of`.
 fn grant(cluster: &mut Cluster, of: NodeId, ttl_seconds: i64) {
     let command = Command::LeaseGrant { id: LeaseId(5), ttl_seconds };
     cluster.call(of, |token| Action::Propose { group: ROOT, token, command }).unwrap();
@@ -133,7 +133,7 @@ fn a_lagging_follower_is_brought_up_by_snapshots_while_writes_go_on() {
     let fetched = cluster.member(ids[2]).core.counters().0.snapshots_fetched;
     assert!(fetched >= 3, "{fetched} states fetched");
     assert_eq!(cluster.value(ids[2], GroupId(2), "k17").unwrap(), "some value of a key");
-    // What was installed is durable, and the log goes on from there.
+    // The installed snapshots survive a crash, and the Raft log continues from them.
     cluster.crash(ids[2]);
     cluster.start(ids[2]).unwrap();
     cluster.write(ids[2], GroupId(3), "last", "v").unwrap();
@@ -162,7 +162,7 @@ fn a_crash_anywhere_in_an_install_recovers() {
             cluster.run(200);
         }
         cluster.start(ids[2]).unwrap();
-        // First to the edge of the install, then turn by turn.
+        // Run until the fetch begins, then crash after `at` more iterations.
         cluster.turn_until("a fetch", |cluster| cluster.member(ids[2]).core.is_fetching(ROOT));
         cluster.turns(at);
         let counters = cluster.member(ids[2]).core.counters().0;
@@ -195,7 +195,7 @@ fn a_wiped_member_is_refused_and_cannot_vote() {
     assert!(refused > 0, "its frames are refused");
     assert_eq!(cluster.view(wiped, ROOT).revision(), 1);
     assert_ne!(cluster.leader(ROOT), Some(wiped));
-    // With one honest member and the wiped one there is no quorum.
+    // One intact member and the wiped one do not form a quorum.
     cluster.write(ids[0], ROOT, "b", "2").unwrap();
     cluster.crash(ids[1]);
     assert!(cluster.write(ids[0], ROOT, "c", "3").is_err());
@@ -249,7 +249,7 @@ fn a_new_leader_counts_no_lease_before_it_has_applied_what_was_decided_before_it
     let to = cluster.ids().into_iter().find(|&id| id != leader).unwrap();
     let left = cluster.view(to, ROOT).leases().unwrap()[0].remaining_seconds;
     assert!((1..5).contains(&left), "{left}");
-    // The next leader does not come to apply that the lease lives on.
+    // Keep the next leader from applying the entry that renews the lease.
     cluster.nodes.get_mut(&to).unwrap().held_applies = Some(Vec::new());
     let token =
         cluster.ask(leader, |token| Action::KeepAlive { group: ROOT, token, lease: LeaseId(5) });
@@ -360,7 +360,7 @@ fn members_come_as_learners_and_go() {
     assert_eq!(cluster.member(new).state.applier.root().members[&new].name, "n4");
     cluster.call(leader, |token| Action::Membership { token, change: promote }).unwrap();
     cluster.write(new, ROOT, "from the new one", "v").unwrap();
-    // The leader goes; the others carry on, and it is told so.
+    // Remove the leader. The other members carry on.
     let change = MembershipChange::Remove { id: leader };
     cluster.call(follower, |token| Action::Membership { token, change }).unwrap();
     cluster.run(3_000);
@@ -381,7 +381,8 @@ fn members_come_as_learners_and_go() {
     assert_eq!(cluster.wait(token), Err(ApiError::MemberNotFound));
 }
 
-/// What is passed to a leader is never sent again: not to one that is known to be away.
+/// A forwarded request is never resent, so it must not be forwarded to a leader that is known to be
+/// down.
 #[test]
 fn a_leader_that_has_died_is_removed_through_another_member_at_once() {
     let mut cluster = Cluster::settled(3, 1, |_| {});
@@ -399,7 +400,8 @@ fn a_leader_that_has_died_is_removed_through_another_member_at_once() {
     assert_eq!(members.len(), 2);
 }
 
-/// The two that are never started are no majority of either half, only of both together.
+/// The two members that never start are a minority in each half of the joint configuration,
+/// although they are half of all its members.
 #[test]
 fn writes_go_on_while_a_member_that_never_started_is_replaced_by_another() {
     let mut cluster = Cluster::settled(3, 1, |config| config.core.strict_reconfig = false);
@@ -450,9 +452,9 @@ fn a_full_quota_refuses_puts_raises_the_alarm_and_lets_deletes_through() {
     cluster.call(id, |token| Action::Propose { group: ROOT, token, command }).unwrap();
 }
 
-/// etcd measures a request before it reaches the log and looks at alarms when it applies.
+/// etcd checks a request's size before proposing it, and checks alarms when applying it.
 #[test]
-fn a_request_hears_first_that_it_is_too_large_then_of_alarms_then_of_itself() {
+fn errors_are_ordered_size_then_alarms_then_arguments() {
     let mut cluster = Cluster::new(1, 1, |_| {});
     let id = cluster.ids()[0];
     let grant = |ttl_seconds| Command::LeaseGrant { id: crate::types::LeaseId(1), ttl_seconds };
@@ -507,7 +509,7 @@ fn the_compaction_of_an_idle_member_stays_within_its_memory() {
     let mut cluster = Cluster::new(1, 1, |config| config.store.cache_bytes = CACHE_BYTES);
     let id = cluster.ids()[0];
     let value = "v".repeat(500);
-    // Every eighth key is written again, so that the compaction takes a little from every leaf.
+    // Overwrite every eighth key, so that the compaction removes a little from every leaf.
     let keys: Vec<String> = (0..8_000).map(|n| format!("k{n:04}")).collect();
     let again = keys.iter().step_by(8);
     for key in keys.iter().chain(again) {
@@ -516,15 +518,15 @@ fn the_compaction_of_an_idle_member_stays_within_its_memory() {
     let (mut most, before) = (0, cluster.member(id).state.applier.checkpoints());
     let command = Command::Compact(CompactRequest { revision: 9_000, physical: true });
     let token = cluster.ask(id, |token| Action::Propose { group: ROOT, token, command });
-    // Nothing is written any more, and the whole tree is changed.
+    // There are no more client writes, but the compaction modifies the whole tree.
     cluster.turn_until("all is removed", |cluster| {
         most = most.max(cluster.member(id).state.applier.pressure().dirty_bytes);
         cluster.answers.contains_key(&token)
     });
     let checkpoints = cluster.member(id).state.applier.checkpoints() - before;
     assert!(checkpoints > 1, "{checkpoints} checkpoints for the whole tree");
-    // What a checkpoint has frozen, and what came on top: no more than one step of the cluster's,
-    // of a hundred records in as many leaves, beyond the bound.
+    // Dirty pages consist of those frozen by a checkpoint and those changed since. Each set may
+    // exceed the limit by one compaction step, which is 100 records in as many leaves.
     let step = 100 * 5_000;
     assert!(most < 2 * (CACHE_BYTES as u64 + step), "{most} bytes of nodes that are not saved");
     assert_eq!(cluster.value(id, ROOT, "k0007").as_deref(), Some(value.as_bytes()));

@@ -1,4 +1,4 @@
-//! Disks and state machines that are not what the others take them for.
+//! Members with an outdated disk or a diverged state machine.
 
 use super::cluster::Cluster;
 use crate::node::action::StopReason;
@@ -24,7 +24,7 @@ fn a_member_on_an_older_copy_of_its_disk_ends_and_costs_its_leader_nothing() {
     let tokens: Vec<_> = (0..20).map(|n| cluster.put(id, ROOT, "b", &n.to_string())).collect();
     cluster.wait_all(&tokens);
     cluster.converge(1);
-    // Long enough for the leader to know that it has them.
+    // Wait until the leader knows that the follower has the entries.
     cluster.run(500);
     cluster.crash(id);
     cluster.nodes.get_mut(&id).expect("known").disk = Arc::new(copy);
@@ -38,15 +38,16 @@ fn a_member_on_an_older_copy_of_its_disk_ends_and_costs_its_leader_nothing() {
         matches!(stopped, Some(StopReason::OlderCopy { acked, last }) if last < acked),
         "{stopped:?}"
     );
-    // Heartbeats to both, the rounds that leases and reads ask for, and a probe with each.
+    // Allow for heartbeats to both followers, read-index rounds for leases and reads, and one probe
+    // with each.
     let (messages, ticks) = (sent(&cluster) - before, (cluster.now_ms - at) / 100 + 1);
     assert!(messages < 10 * ticks, "{messages} messages in {ticks} heartbeats");
     assert_eq!(cluster.leader(ROOT), Some(leader), "and disturbs nobody");
     cluster.write(leader, ROOT, "c", "1").expect("the others serve");
 }
 
-/// Lets one member apply something else than what was agreed.
-fn betray(cluster: &mut Cluster, id: NodeId) {
+/// Makes one member apply a different value than the one that was committed.
+fn corrupt_replica(cluster: &mut Cluster, id: NodeId) {
     cluster.nodes.get_mut(&id).expect("known").held_applies = Some(Vec::new());
     let asked = cluster.ids().into_iter().find(|other| *other != id).expect("there are others");
     cluster.write(asked, ROOT, "k", "right").expect("a quorum applies it");
@@ -79,13 +80,13 @@ fn a_replica_that_differs_is_named_within_a_second() {
         let leader = cluster.leader(ROOT).expect("settled");
         let id = if leads { leader } else { follower(&cluster) };
         let other = cluster.ids().into_iter().find(|other| *other != id).expect("three");
-        // The writes before are the same everywhere, and nobody is accused.
+        // Writes that all members apply identically raise no alarm.
         for n in 0..200 {
             cluster.write(other, ROOT, "before", &n.to_string()).expect("all are there");
         }
         cluster.run(1_000);
         assert_eq!(corrupt(&cluster, other), []);
-        betray(&mut cluster, id);
+        corrupt_replica(&mut cluster, id);
         cluster.run_until("the alarm", 1_000, |cluster| !corrupt(cluster, other).is_empty());
         assert_eq!(corrupt(&cluster, other), [id], "leads: {leads}");
         cluster.run_until("somebody else leads", 20_000, |cluster| {
@@ -99,7 +100,7 @@ fn of_two_that_differ_nobody_can_tell_which_is_right() {
     let mut cluster = Cluster::settled(2, 1, |_| {});
     cluster.converge(1);
     let id = follower(&cluster);
-    betray(&mut cluster, id);
+    corrupt_replica(&mut cluster, id);
     cluster.run_until("the alarm", 1_000, |cluster| !corrupt(cluster, id).is_empty());
     assert_eq!(corrupt(&cluster, id), [NodeId::NONE]);
 }

@@ -24,7 +24,7 @@ fn old_release(config: &mut BootConfig) {
     config.core.upgrade.supported = V1;
 }
 
-/// What the transport reports after its handshakes.
+/// Reports each member's supported version to the others, as the transport does after a handshake.
 fn introduce(cluster: &mut Cluster) {
     for peer in cluster.ids() {
         let version = cluster.nodes[&peer].config.core.upgrade.supported;
@@ -34,7 +34,7 @@ fn introduce(cluster: &mut Cluster) {
     }
 }
 
-/// Until all members know the leader and each other's names.
+/// Waits until all members know the leader and each other's names.
 fn settle(cluster: &mut Cluster) {
     cluster.run_until("a settled cluster", 20_000, |cluster| {
         cluster.ids().into_iter().map(|id| &cluster.member(id).core).all(|core| {
@@ -68,7 +68,7 @@ fn versions(cluster: &Cluster) -> Vec<ClusterVersion> {
     cluster.ids().into_iter().map(|id| cluster.member(id).core.root().version).collect()
 }
 
-/// Of both meta pages of every member.
+/// Returns the store format in both meta pages of every member.
 fn formats(cluster: &Cluster) -> Vec<u32> {
     let stores = cluster.nodes.values().map(|it| it.disk.contents("/data/member/snap/db").unwrap());
     stores.flat_map(|store| [0, 4096].map(|at| format_of(&store[at..]).unwrap())).collect()
