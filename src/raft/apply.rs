@@ -1,11 +1,12 @@
-//! What is committed goes to the state machine: in order, once, and never too much at a time.
+//! Passes committed entries to the state machine: in order, exactly once, and with flow control.
 //!
 //! ```text
 //!   applied <= handed_out <= commit
 //! ```
 //!
-//! The bytes between the first two are bounded: a state machine that falls behind is not buried.
-//! Entries that have left memory are read back from the WAL first.
+//! The bytes between `applied` and `handed_out` are limited, so that a slow state machine does not
+//! build up an unbounded queue. Entries that are no longer in memory are first read back from the
+//! WAL.
 
 use super::log::{Found, Log};
 use super::progress::Window;
@@ -16,7 +17,7 @@ use crate::types::{Entry, LogIndex};
 pub struct Apply {
     applied: LogIndex,
     handed_out: LogIndex,
-    /// What lies between the two.
+    /// The entries after `applied`, up to `handed_out`.
     out: Window,
     reading: bool,
 }
@@ -30,17 +31,17 @@ impl Apply {
         self.applied
     }
 
-    /// Hands out what the bound allows.
+    /// Emits as many committed entries as `Bounds::apply_bytes_max` allows.
     pub fn pump(&mut self, log: &Log, commit: LogIndex, bounds: &Bounds, fx: &mut Effects) {
         while !self.reading && self.handed_out < commit && self.out.bytes < bounds.apply_bytes_max {
-            let room = bounds.apply_bytes_max - self.out.bytes;
+            let bytes_left = bounds.apply_bytes_max - self.out.bytes;
             let from = self.handed_out.next();
-            match log.find(from, commit, room, usize::MAX) {
+            match log.find(from, commit, bytes_left, usize::MAX) {
                 Found::Entries(entries) => self.hand_out(entries, fx),
                 Found::Older { to } => {
                     self.reading = true;
                     let purpose = ReadFor::Apply;
-                    fx.push(Effect::ReadEntries { purpose, from, to, bytes_max: room });
+                    fx.push(Effect::ReadEntries { purpose, from, to, bytes_max: bytes_left });
                 }
             }
         }
@@ -53,8 +54,9 @@ impl Apply {
         fx.push(Effect::Apply(entries));
     }
 
-    /// Entries came back from the WAL. Committed ones never change, so all that can be wrong is
-    /// that a snapshot has overtaken them, or that the read failed: then it is asked again.
+    /// Emits entries that were read back from the WAL. Committed entries never change, so the
+    /// result is useless only if the read failed or a snapshot has superseded it. The next `pump`
+    /// then reads again.
     pub fn entries_read(
         &mut self,
         from: LogIndex,
@@ -66,13 +68,14 @@ impl Apply {
         self.reading = false;
         let wanted = from == self.handed_out.next()
             && entries.last().is_some_and(|entry| entry.index <= commit)
-            && log.is_part(from, &entries);
+            && log.contains_entries(from, &entries);
         if wanted {
             self.hand_out(entries, fx);
         }
     }
 
-    /// The state machine has run everything up to `index`. False when that is not news.
+    /// Records that the state machine has applied everything up to `index`. Returns false if that
+    /// was already known.
     pub fn advance(&mut self, index: LogIndex) -> bool {
         assert!(
             index <= self.handed_out,
@@ -87,7 +90,7 @@ impl Apply {
         true
     }
 
-    /// The state machine was replaced by a snapshot at `index`.
+    /// Resets the state after a snapshot at `index` has replaced the state machine.
     pub fn restart(&mut self, index: LogIndex) {
         assert!(index > self.applied, "a snapshot after what is applied");
         *self = Apply::new(index);
@@ -145,13 +148,13 @@ mod tests {
         apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
         assert_eq!(fx.len(), 1, "one read at a time");
         fx.drain();
-        // Not what was asked for: asked again by the next pump.
+        // The reply does not match the request, so the next `pump` repeats the read.
         apply.entries_read(LogIndex(1), Vec::new(), &log, LogIndex(4), &mut fx);
         apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
         let purpose = ReadFor::Apply;
         let (from, to) = (LogIndex(2), LogIndex(4));
         let bytes_max = Bounds::default().apply_bytes_max;
-        let asked = Effect::ReadEntries { purpose, from, to, bytes_max };
-        assert_eq!(fx.drain().collect::<Vec<_>>(), [asked]);
+        let requested = Effect::ReadEntries { purpose, from, to, bytes_max };
+        assert_eq!(fx.drain().collect::<Vec<_>>(), [requested]);
     }
 }

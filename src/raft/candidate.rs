@@ -1,9 +1,10 @@
-//! A candidate, of either kind, counts answers; and every replica answers those who ask.
+//! Elections: requesting and counting votes as a candidate, and answering vote requests in any
+//! role.
 //!
-//! A *pre-candidate* asks "would you?" for the next term without entering it: a node that was cut
-//! off for a while, and could not win, does not force its term on the others when it returns
-//! (thesis 9.6). A *candidate* has entered the term, and its own vote counts like any other: once
-//! it is durable.
+//! A *pre-candidate* asks for pre-votes in the next term without entering that term. A node that
+//! was partitioned and could not win therefore does not force a higher term on the others when it
+//! returns (thesis 9.6). A *candidate* has entered the term. Its own vote counts like any other:
+//! only once it is durable.
 
 use super::common::Common;
 use super::quorum::{self, Tally};
@@ -17,7 +18,8 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Counts an answer: a voter's first one, for a correct voter has no second.
+    /// Records a vote and returns the state of the election. Only a voter's first reply counts,
+    /// since a correct voter never changes its vote.
     pub fn record(&mut self, common: &Common, from: NodeId, granted: bool) -> Tally {
         if common.is_voter(from) {
             self.votes.entry(from).or_insert(granted);
@@ -30,8 +32,8 @@ impl Candidate {
     }
 }
 
-/// Asks every other voter what it would do in the next term.
-pub fn ask_before(common: &Common, fx: &mut Effects) {
+/// Sends a pre-vote request for the next term to every other voter.
+pub fn request_pre_votes(common: &Common, fx: &mut Effects) {
     let (last_index, last_term) = (common.log.last(), common.log.last_term());
     for id in common.other_voters() {
         let body = MessageBody::PreVote { last_index, last_term };
@@ -39,10 +41,11 @@ pub fn ask_before(common: &Common, fx: &mut Effects) {
     }
 }
 
-/// Asks for votes in the current term, oneself first. Even the questions wait for the disk: a
-/// candidate that crashed and forgot this term could enter it again with a shorter log, and must
-/// then not find answers that were given to the longer one.
-pub fn ask(common: &Common, forced: bool, fx: &mut Effects) {
+/// Votes for this node and requests the other voters' votes in the current term.
+///
+/// The requests wait for the disk too. Otherwise a candidate could crash, forget the term, enter it
+/// again with a shorter log, and count votes that were granted to the longer log.
+pub fn request_votes(common: &Common, forced: bool, fx: &mut Effects) {
     let (last_index, last_term) = (common.log.last(), common.log.last_term());
     common.send_once_persisted(common.id(), MessageBody::VoteReply { granted: true }, fx);
     for id in common.other_voters() {
@@ -51,7 +54,8 @@ pub fn ask(common: &Common, forced: bool, fx: &mut Effects) {
     }
 }
 
-/// `from` asks what we would do in `term`, which is ours or newer. Changes nothing here.
+/// Answers a pre-vote request for `term`, which is the current term or a newer one. Changes no
+/// state.
 pub fn on_pre_vote(
     common: &Common,
     from: NodeId,
@@ -64,35 +68,36 @@ pub fn on_pre_vote(
         || common.vote().is_none() && common.leader.is_none();
     let granted = free && common.log.is_up_to_date(last_index, last_term);
     note_vote(granted, from, term, true, fx);
-    // A promise is made for the term asked about, a refusal speaks in our own.
+    // A grant carries the requested term, and a rejection carries our own.
     let answer_term = if granted { term } else { common.term() };
     let body = MessageBody::PreVoteReply { granted };
     if answer_term.0 == 0 {
-        // Before the first term there is nothing to say no with.
+        // Peers drop a reply with term 0, so a rejection cannot be sent before our first term.
         return;
     }
     common.send_in_term(from, answer_term, body, fx);
-    tell_commit(common, from, last_index, fx);
+    send_commit(common, from, last_index, fx);
 }
 
-/// Along with a pre-vote's answer and a vote's refusal goes what is known to be committed, as far as the candidate's log goes.
+/// Sends our commit index to a candidate, capped at the candidate's last index. It accompanies
+/// every pre-vote reply and every rejected vote.
 ///
-/// Without it a change of membership can end in a deadlock. Voters 1 and 3; 3 leads, and removes
-/// itself:
-/// 1. The change is on both disks; 3 commits and applies it. The configuration is now 1 alone.
-/// 2. The message that would tell 1 so is lost, or 3 crashes before it leaves.
-/// 3. To 1 the configuration is still 1 and 3: it needs the vote of 3.
-/// 4. But 3 has later entries in its log, never committed, so it refuses; and being no member it
-///    never campaigns.
+/// Without it, a membership change can deadlock. Suppose the voters are 1 and 3, and leader 3
+/// removes itself:
+/// 1. The change is on both disks. Node 3 commits and applies it, so node 1 is now the only voter.
+/// 2. The message with the new commit index is lost, or node 3 crashes before sending it.
+/// 3. Node 1 still believes that the voters are 1 and 3, so it needs node 3's vote.
+/// 4. Node 3 rejects the vote because it has later, uncommitted entries. It never campaigns itself,
+///    because it is no longer a member.
 ///
-/// That the change is committed is a fact whoever tells it, and all that 1 lacks. With the answer
-/// "yes" it goes as well: whoever would get the vote may still not win under a configuration
-/// that, as the voter knows, is over.
-pub fn tell_commit(common: &Common, to: NodeId, last: LogIndex, fx: &mut Effects) {
-    common.tell_commit(to, common.commit().min(last), fx);
+/// Node 1 only needs to learn that the change is committed, which is true whichever node reports
+/// it. The commit index also accompanies a granted pre-vote, because the candidate may still be
+/// unable to win under a configuration that the voter knows to be obsolete.
+pub fn send_commit(common: &Common, to: NodeId, last: LogIndex, fx: &mut Effects) {
+    common.send_commit(to, common.commit().min(last), fx);
 }
 
-/// `from` asks for the vote of the current term.
+/// Answers a vote request for the current term.
 pub fn on_vote(common: &mut Common, from: NodeId, last: (LogIndex, Term), fx: &mut Effects) {
     let free = common.vote() == from || common.vote().is_none() && common.leader.is_none();
     let granted = free && common.log.is_up_to_date(last.0, last.1);
@@ -103,7 +108,7 @@ pub fn on_vote(common: &mut Common, from: NodeId, last: (LogIndex, Term), fx: &m
     }
     common.send_once_persisted(from, MessageBody::VoteReply { granted }, fx);
     if !granted {
-        tell_commit(common, from, last.0, fx);
+        send_commit(common, from, last.0, fx);
     }
 }
 

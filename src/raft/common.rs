@@ -1,5 +1,5 @@
-//! What a replica is in every role: its term and vote, its log, its configuration, its clock in
-//! ticks, and how it speaks.
+//! The state that a replica has in every role (term, vote, log, configuration and election timer),
+//! and helpers for sending messages.
 
 use super::apply::Apply;
 use super::log::Log;
@@ -13,29 +13,31 @@ pub struct Common {
     pub config: Config,
     /// Term and vote change only through `set_term` and `vote_for`, commit through `commit_to`.
     hard: HardState,
-    /// The hard state last handed to the host.
+    /// The hard state last emitted in `Effect::SaveHardState`.
     saved: HardState,
     pub log: Log,
     pub apply: Apply,
-    /// In force: as of the last change applied, never merely committed.
+    /// The configuration in effect. A change takes effect when it is applied, not when it is
+    /// committed.
     pub conf: ConfState,
-    /// Who leads this term, as far as is known.
+    /// The leader of the current term, or `NodeId::NONE` if unknown.
     pub leader: NodeId,
-    /// Ticks since the leader was heard from, or a vote given, or a campaign begun; at a leader,
-    /// since the last quorum check.
+    /// Ticks since this replica heard from the leader, granted a vote or started a campaign. On a
+    /// leader, ticks since the last quorum check.
     pub election_elapsed: u32,
-    /// Drawn anew at each reset, so that two campaigns that split the votes do not repeat.
+    /// The election timeout in ticks. It is randomized at each reset, so that split votes do not
+    /// repeat.
     pub election_timeout: u32,
     prng: Prng,
-    /// A snapshot being fetched, and from whom. Meanwhile the log does not change and nothing is
-    /// applied: the state machine is about to be replaced.
+    /// The sender and metadata of the snapshot being installed. While this is set, the log does not
+    /// change and nothing is applied, because the state machine is about to be replaced.
     pub installing: Option<(NodeId, SnapshotMeta)>,
-    /// A campaign was asked for and had to wait for a configuration change.
+    /// A requested campaign is waiting for a configuration change to be applied.
     pub campaign_wanted: bool,
-    /// Ticks until a term may leap again (`gate::ahead`).
+    /// Ticks until another large jump in the term is accepted (`gate::ahead`).
     pub leap_wait: u32,
-    /// The disk holds an older copy of what this replica has promised (`raft`, "when a disk
-    /// forgets"): it neither hears nor says anything any more.
+    /// The disk has lost acknowledged entries, so this replica no longer takes part in the group.
+    /// See "Disks that lose acknowledged writes" in the `raft` module.
     pub is_older_copy: bool,
 }
 
@@ -63,8 +65,8 @@ impl Common {
             log.last_term(),
             boot.hard.term
         );
-        // The commit index on disk is a hint. What is applied was committed; what the log does not
-        // have cannot be known to be.
+        // The commit index on disk is only a hint. Applied entries are certainly committed, and the
+        // commit index cannot go past the end of the log.
         let commit = boot.hard.commit.max(boot.applied).min(boot.last);
         let hard = HardState { commit, ..boot.hard };
         let mut common = Common {
@@ -105,7 +107,7 @@ impl Common {
         in_half(&self.conf.voters) || in_half(&self.conf.voters_outgoing)
     }
 
-    /// The voters but this node.
+    /// Returns the voters of both halves of the configuration, except this node.
     pub fn other_voters(&self) -> Vec<NodeId> {
         let mut ids = self.conf.voters.clone();
         ids.extend(&self.conf.voters_outgoing);
@@ -123,7 +125,7 @@ impl Common {
         self.save(fx);
     }
 
-    /// The one vote of this term.
+    /// Casts this replica's only vote of the current term.
     pub fn vote_for(&mut self, id: NodeId, fx: &mut Effects) {
         let vote = self.hard.vote;
         assert!(vote.is_none() || vote == id, "a second vote in term {}", self.hard.term);
@@ -131,14 +133,16 @@ impl Common {
         self.save(fx);
     }
 
-    /// Hands the hard state to the host if it changed. Called at once for term and vote, so that
-    /// no later message can leave before them, and at the end of a step for the commit index.
+    /// Emits the hard state if it has changed. This is called immediately when the term or vote
+    /// changes, so that they precede any later message, and at the end of each step for the commit
+    /// index.
     ///
-    /// That end-of-step call is not only a courtesy to a later boot. A leader proposes a change
-    /// of configuration only once the one before is applied, so whoever appends the second knows
-    /// the first to be committed. Both facts go to disk in one batch, hence a disk that has the
-    /// second change in its log knows of the first, and its owner will not campaign with a
-    /// configuration two steps old, whose quorums need not overlap with today's.
+    /// Saving the commit index in the same step is required for safety. A leader proposes a
+    /// configuration change only after the previous one is applied, so a replica that appends the
+    /// second change also learns that the first is committed. Both facts reach the disk in one
+    /// batch. A replica that restarts with the second change in its log therefore knows of the
+    /// first, and does not campaign with a configuration that is two steps old, whose quorums need
+    /// not overlap with the current ones.
     pub fn save(&mut self, fx: &mut Effects) {
         if self.hard != self.saved {
             self.saved = self.hard;
@@ -146,7 +150,7 @@ impl Common {
         }
     }
 
-    /// Everything up to `index` is committed. Not news when it was before.
+    /// Raises the commit index to `index`. Returns false if it was already that high.
     pub fn commit_to(&mut self, index: LogIndex) -> bool {
         if index <= self.hard.commit {
             return false;
@@ -156,7 +160,7 @@ impl Common {
         true
     }
 
-    /// Adds entries to the log and hands them to the disk.
+    /// Appends entries to the log and emits them for the WAL.
     pub fn append(&mut self, entries: Vec<Entry>, fx: &mut Effects) {
         if !entries.is_empty() {
             fx.push(Effect::Append(entries.clone()));
@@ -170,14 +174,15 @@ impl Common {
         self.election_timeout = self.prng.between(ticks, 2 * ticks - 1) as u32;
     }
 
-    /// Whether a leader has been heard from so recently that nobody needs an election.
+    /// Returns true if check-quorum is enabled and a leader was heard from within the minimum
+    /// election timeout.
     pub fn is_leader_alive(&self) -> bool {
         self.config.check_quorum
             && !self.leader.is_none()
             && self.election_elapsed < self.config.election_ticks
     }
 
-    /// Why this node must not campaign.
+    /// Returns the reason why this node must not campaign, if there is one.
     pub fn campaign_obstacle(&self) -> Option<&'static str> {
         if !self.is_voter(self.id()) {
             Some("not a voter")
@@ -194,25 +199,26 @@ impl Common {
         Message { group: self.config.group, from: self.id(), to, term, body }
     }
 
-    /// Speaks in the current term, at once.
+    /// Sends a message in the current term, without waiting for the disk.
     pub fn send(&self, to: NodeId, body: MessageBody, fx: &mut Effects) {
         self.send_in_term(to, self.term(), body, fx);
     }
 
-    /// Speaks of another term: a pre-vote asks about the next one, a forwarded proposal is of none.
+    /// Sends a message with an explicit term. A pre-vote carries the next term, and a forwarded
+    /// proposal carries term 0.
     pub fn send_in_term(&self, to: NodeId, term: Term, body: MessageBody, fx: &mut Effects) {
         assert_ne!(to, self.id(), "a message to oneself waits for one's own disk");
         fx.push(Effect::Send(self.message(to, term, body)));
     }
 
-    /// Says that the entry at `index` is committed, which it must be.
-    pub fn tell_commit(&self, to: NodeId, index: LogIndex, fx: &mut Effects) {
+    /// Notifies `to` that the entry at `index` is committed. The caller must ensure that it is.
+    pub fn send_commit(&self, to: NodeId, index: LogIndex, fx: &mut Effects) {
         if let Some(term) = self.log.term(index).filter(|term| *term > Term::ZERO) {
             self.send_in_term(to, Term::ZERO, MessageBody::Committed { index, term }, fx);
         }
     }
 
-    /// Speaks once what was handed to the disk so far is durable.
+    /// Sends a message once everything emitted for the WAL so far is durable.
     pub fn send_once_persisted(&self, to: NodeId, body: MessageBody, fx: &mut Effects) {
         fx.push(Effect::SendOncePersisted(self.message(to, self.term(), body)));
     }

@@ -1,19 +1,19 @@
-//! How a change turns one configuration into the next, or why it must not.
+//! Validates a configuration change and computes the resulting configuration.
 //!
-//! Three ways lead from a configuration to another:
-//! - *simple*: at most one voter comes or goes, so old and new majorities overlap;
-//! - *enter joint*: any number of changes at once; the old voters stay on as the outgoing half,
-//!   and until the joint configuration is left both halves must agree;
-//! - *leave joint*: an empty list of changes drops the outgoing half. Voters of that half which
-//!   are to become learners wait in `learners_next` until then: a node is never voter and learner
-//!   at once.
+//! There are three kinds of change:
+//! - *simple*: at most one voter is added or removed, so old and new majorities overlap;
+//! - *enter joint*: any number of changes at once. The old voters remain as the outgoing half, and
+//!   both halves must agree until the joint configuration is left;
+//! - *leave joint*: an empty list of changes drops the outgoing half. Until then, outgoing voters
+//!   that are being demoted wait in `learners_next`, because a node is never both voter and
+//!   learner.
 //!
-//! The function is total and depends on nothing but its arguments, so that every node reaches the
-//! same verdict about the same entry.
+//! `changed` is total and depends only on its arguments, so every node reaches the same result for
+//! the same entry.
 
 use crate::types::{ConfChange, ConfChangeKind, ConfState, NodeId};
 
-/// Why a change does not fit.
+/// Why a configuration change is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfChangeError {
     /// A joint configuration must be left before anything else changes.
@@ -25,15 +25,16 @@ pub enum ConfChangeError {
     /// More than one voter would change without a joint configuration.
     #[error("changing more than one voter at a time requires a joint configuration")]
     TooManyVoters,
-    /// Nobody would be left to vote.
+    /// The configuration would have no voters.
     #[error("no voter is left")]
     NoVoters,
-    /// No node has this id.
+    /// The change names node ID 0, which is reserved for `NodeId::NONE`.
     #[error("node id 0")]
     NoNode,
 }
 
-/// The configuration after `change`, sorted and checked.
+/// Returns the configuration that results from applying `change` to `conf`, with sorted member
+/// lists.
 pub fn changed(conf: &ConfState, change: &ConfChange) -> Result<ConfState, ConfChangeError> {
     let next = if change.changes.is_empty() {
         leave(conf)?
@@ -83,7 +84,7 @@ fn leave(conf: &ConfState) -> Result<ConfState, ConfChangeError> {
     Ok(next)
 }
 
-/// Makes the changes to the incoming half, in their order.
+/// Applies the individual changes, in order, to the incoming half and the learners.
 fn edit(conf: &mut ConfState, change: &ConfChange) -> Result<(), ConfChangeError> {
     for &(kind, id) in &change.changes {
         if id.is_none() {
@@ -113,7 +114,7 @@ fn edit(conf: &mut ConfState, change: &ConfChange) -> Result<(), ConfChangeError
     if conf.voters.is_empty() { Err(ConfChangeError::NoVoters) } else { Ok(()) }
 }
 
-/// Whether a configuration that came from outside keeps the rules of `ConfState`.
+/// Checks that a configuration from an outside source satisfies the invariants of `ConfState`.
 pub fn check(conf: &ConfState) -> Result<(), &'static str> {
     let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next];
     if lists.iter().any(|list| !list.is_sorted_by(|a, b| a < b)) {
@@ -181,7 +182,7 @@ mod tests {
         assert_eq!((conf.voters.clone(), conf.learners.clone()), (n(&[2, 3]), n(&[1])));
         let conf = changed(&conf, &change(&[(Remove, 1)])).unwrap();
         assert_eq!(conf, ConfState::of_voters(n(&[2, 3])));
-        // Removing a stranger, or adding a voter again, changes nothing.
+        // Removing a non-member, or adding a voter again, changes nothing.
         assert_eq!(changed(&conf, &change(&[(Remove, 9)])), Ok(conf.clone()));
         assert_eq!(changed(&conf, &change(&[(AddVoter, 3)])), Ok(conf));
     }
@@ -218,8 +219,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is asked for, each configuration is sound, and every quorum of one overlaps
-        /// every quorum of the next.
+        /// For any sequence of changes, each configuration is valid, and each of its quorums
+        /// overlaps every quorum of the next configuration.
         #[test]
         fn every_step_is_sound_and_overlaps(
             steps in proptest::collection::vec(

@@ -1,8 +1,8 @@
-//! A follower: it does what the leader of its term says, asks it for what clients want, and
-//! notices when it has gone silent.
+//! The follower role: it accepts entries from the leader, forwards proposals and reads to the
+//! leader, and detects when the leader has gone silent.
 //!
-//! While a snapshot is being installed the log stands still: appends are not answered (the leader
-//! probes on), and heartbeats only say that the leader lives.
+//! While a snapshot is being installed, the log is frozen. Appends get no reply (the leader keeps
+//! probing), and heartbeats do not advance the commit index.
 
 use super::common::Common;
 use super::log::LogSlice;
@@ -14,21 +14,22 @@ use bytes::Bytes;
 
 #[derive(Debug, Default)]
 pub struct Follower {
-    /// Reads of this node's clients that the leader was asked about.
+    /// Local read-index requests that were forwarded to the leader and await its reply.
     pub forwarded: Forwarded,
 }
 
 impl Follower {
-    /// True when it is time to campaign.
+    /// Advances the timers by one tick. Returns true if the replica should campaign.
     pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
-        let patience = 2 * common.config.election_ticks;
-        self.forwarded.tick(patience, |context| fx.push(Effect::ReadDropped { context }));
+        let timeout_ticks = 2 * common.config.election_ticks;
+        self.forwarded.tick(timeout_ticks, |context| fx.push(Effect::ReadDropped { context }));
         common.election_elapsed = common.election_elapsed.saturating_add(1);
         if common.election_elapsed < common.election_timeout {
             return false;
         }
         let Some(why) = common.campaign_obstacle() else { return true };
-        // One that may not campaign at least stops asking a leader that is gone.
+        // A replica that may not campaign still forgets the silent leader, so that it stops
+        // forwarding requests there.
         if common.is_voter(common.id()) {
             fx.push(Effect::Note(Note::NoCampaign { why }));
         }
@@ -47,8 +48,8 @@ impl Follower {
     }
 
     pub fn read_index(&mut self, common: &Common, context: u64, fx: &mut Effects) {
-        let room = self.forwarded.len() < common.config.bounds.reads_pending_max;
-        if common.leader.is_none() || !room {
+        let has_capacity = self.forwarded.len() < common.config.bounds.reads_pending_max;
+        if common.leader.is_none() || !has_capacity {
             fx.push(Effect::ReadDropped { context });
         } else {
             self.forwarded.add(context);
@@ -63,8 +64,8 @@ impl Follower {
     }
 }
 
-/// The leader's entries after `prev`. Answered once they are durable, for the answer promises
-/// exactly that.
+/// Handles an append of the entries after `prev`. The acknowledgement promises that the entries are
+/// durable, so it waits for the disk.
 pub fn on_append(
     common: &mut Common,
     leader: NodeId,
@@ -82,13 +83,13 @@ pub fn on_append(
     }
     let (prev, prev_term) = slice.prev();
     if prev < common.commit() {
-        // Old, or sent by a leader that does not know how far we are. What is committed here is
-        // in its log.
+        // The append is stale, or the leader does not know our progress. The leader has every
+        // committed entry, so we can acknowledge up to our commit index.
         return accept(common, leader, common.commit(), fx);
     }
     if !common.log.matches(prev, prev_term) {
         fx.push(Effect::Note(Note::AppendRefused { leader, prev }));
-        let (index, term) = common.log.agree_before(prev, prev_term);
+        let (index, term) = common.log.find_conflict_by_term(prev, prev_term);
         let reject = Some(RejectHint { index, term });
         return common.send(leader, MessageBody::AppendReply { index: prev, reject }, fx);
     }
@@ -98,7 +99,7 @@ pub fn on_append(
         fx.push(Effect::Note(Note::Truncated { from, last }));
     }
     common.append(new, fx);
-    // Behind `last` our log may hold what the leader's does not.
+    // Past `last`, our log may differ from the leader's.
     common.commit_to(commit.min(last));
     accept(common, leader, last, fx);
 }
@@ -117,28 +118,31 @@ pub fn on_heartbeat(
     if common.installing.is_none() {
         let last = common.log.last();
         if commit > last {
-            // The leader never names more than it knows us to have persisted: our disk has
-            // forgotten what we promised. Not even an answer to this would be safe now.
+            // The leader never sends a commit index beyond what we acknowledged as durable, so our
+            // disk has lost entries. Even a heartbeat reply would be unsafe now.
             common.is_older_copy = true;
             fx.push(Effect::Note(Note::OlderCopy { acked: commit, last }));
-            return say_forgotten(common, fx);
+            return send_forgotten(common, fx);
         }
         common.commit_to(commit);
     }
     common.send(leader, MessageBody::HeartbeatReply { context }, fx);
 }
 
-/// All that an older copy has to say: the leader must not count on it.
-pub fn say_forgotten(common: &Common, fx: &mut Effects) {
+/// Reports to the leader that our disk has lost acknowledged entries, so that it excludes this
+/// replica from quorums.
+pub fn send_forgotten(common: &Common, fx: &mut Effects) {
     common.send(common.leader, MessageBody::Forgotten { last: common.log.last() }, fx);
 }
 
-/// The leader no longer has the entries that are missing here and offers its state instead.
+/// Handles the leader's offer of a snapshot, which it makes when the entries that we lack are
+/// trimmed.
 pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: &mut Effects) {
     let index = meta.index;
     let ignored = |why| Effect::Note(Note::SnapshotIgnored { from: leader, index, why });
     if common.installing.is_some() {
-        // Told again, or by a new leader: the host is busy, and says so when it is done.
+        // The offer is repeated or comes from a new leader. We reply when the current installation
+        // ends.
         return fx.push(ignored("another is being installed"));
     }
     if index <= common.commit() {
@@ -146,7 +150,7 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
         return accept(common, leader, common.commit(), fx);
     }
     if common.log.matches(index, meta.term) {
-        // The log was only not known to be committed so far.
+        // The log already has the snapshot's last entry, so only the commit index must advance.
         fx.push(Effect::Note(Note::FastForward { index }));
         common.commit_to(index);
         return accept(common, leader, index, fx);
@@ -159,10 +163,10 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
     fx.push(Effect::InstallSnapshot { from: leader, meta });
 }
 
-/// The store now holds the state at `meta`: the log begins there.
+/// Restarts the log after the snapshot that the host has installed, and acknowledges its index.
 pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut Effects) {
-    let (from, asked) = common.installing.take().expect("no snapshot was asked for");
-    assert_eq!(asked, meta, "another snapshot was asked for");
+    let (from, requested) = common.installing.take().expect("no snapshot was asked for");
+    assert_eq!(requested, meta, "another snapshot was asked for");
     let SnapshotMeta { index, term, conf } = meta;
     common.log.restart(index, term);
     common.apply.restart(index);
@@ -171,7 +175,7 @@ pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut E
     common.conf = conf;
     fx.push(Effect::Conf(common.conf.clone()));
     fx.push(Effect::Note(Note::SnapshotInstalled { index, term }));
-    // Whoever leads now wants to know; without a leader, the one who sent it.
+    // Acknowledge to the current leader, or to the snapshot's sender if no leader is known.
     let leader = if common.leader.is_none() { from } else { common.leader };
     if leader != common.id() {
         accept(common, leader, index, fx);
@@ -196,7 +200,8 @@ mod tests {
     use super::*;
     use crate::types::{ConfState, GroupId, HardState};
 
-    /// A follower of term 3 whose log has these terms, and what it has done.
+    /// Returns a follower in term 3 whose entries have the given terms, and an empty list of
+    /// effects.
     fn follower(terms: &[u64]) -> (Common, Effects) {
         let config = Config::new(NodeId(1), GroupId(1), 1, |_| Bytes::new());
         let conf = ConfState::of_voters(vec![NodeId(1), NodeId(2)]);
@@ -228,7 +233,7 @@ mod tests {
     #[test]
     fn only_what_the_append_covers_is_committed() {
         let (mut common, _) = follower(&[1, 1, 2, 2]);
-        // The leader has committed 4, but its entries 3 and 4 are not ours.
+        // The leader has committed index 4, but its entries 3 and 4 differ from ours.
         let fx = append(&mut common, (1, 1), 4, vec![entry(2, 1)]);
         assert_eq!(common.commit(), LogIndex(2));
         assert_eq!(answers(&fx), [(2, true)]);
@@ -255,18 +260,18 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_that_knows_more_than_our_disk_ends_our_part() {
+    fn a_commit_index_past_the_log_marks_the_disk_as_an_older_copy() {
         let (mut common, mut fx) = follower(&[1, 1]);
         on_heartbeat(&mut common, NodeId(2), LogIndex(1), 7, &mut fx);
         assert_eq!((common.commit(), common.is_older_copy), (LogIndex(1), false));
         fx = Effects::new();
         on_heartbeat(&mut common, NodeId(2), LogIndex(3), 7, &mut fx);
         assert_eq!((common.commit(), common.is_older_copy), (LogIndex(1), true));
-        let told = Note::OlderCopy { acked: LogIndex(3), last: LogIndex(2) };
-        assert_eq!(fx.iter().next(), Some(&Effect::Note(told)));
-        let said =
+        let expected = Note::OlderCopy { acked: LogIndex(3), last: LogIndex(2) };
+        assert_eq!(fx.iter().next(), Some(&Effect::Note(expected)));
+        let is_forgotten =
             |effect: &Effect| matches!(effect, Effect::Send(m) if m.body.name() == "Forgotten");
-        assert!(fx.iter().skip(1).all(said), "{fx:?}");
+        assert!(fx.iter().skip(1).all(is_forgotten), "{fx:?}");
     }
 
     #[test]
@@ -282,8 +287,8 @@ mod tests {
         on_snapshot(&mut common, NodeId(2), meta(1, 1), &mut fx);
         on_snapshot(&mut common, NodeId(2), meta(2, 1), &mut fx);
         assert_eq!(common.commit(), LogIndex(2), "the log had it");
-        let strangers = ConfState::of_voters(vec![NodeId(2)]);
-        let theirs = SnapshotMeta { conf: strangers, ..meta(3, 2) };
+        let without_us = ConfState::of_voters(vec![NodeId(2)]);
+        let theirs = SnapshotMeta { conf: without_us, ..meta(3, 2) };
         on_snapshot(&mut common, NodeId(2), theirs, &mut fx);
         assert!(common.installing.is_none());
         on_snapshot(&mut common, NodeId(2), meta(3, 2), &mut fx);

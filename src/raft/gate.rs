@@ -1,23 +1,25 @@
-//! The gate for messages: what passes can be stepped without a panic, whoever wrote it.
+//! Validation of incoming messages. A message that passes can be stepped without a panic, whatever
+//! its sender.
 //!
-//! Peers are trusted to follow the protocol (this is not a Byzantine world), but not to be free
-//! of bugs or of bit rot that a checksum missed. What is checked here is form: numbers that
-//! arithmetic can bear, a term where there must be one, lists in order. Whether a message is
-//! *true* its handler asks, against its own state.
+//! Peers are trusted to follow the protocol (Byzantine faults are out of scope), but they may have
+//! bugs, and a checksum may miss corruption. This module checks only that a message is well formed:
+//! counters cannot overflow, a term is present where required, and lists are sorted. Each handler
+//! checks the message's content against the replica's state.
 
 use super::conf_change;
 use crate::types::{Message, MessageBody, Term};
 
-/// No log and no term reaches this by counting; beyond it, additions could overflow. Terms near
-/// 2^62 exist on disks that a leap has met before leaps were refused: their clusters count on.
+/// Maximum index or term in a message. Normal operation never reaches it, and larger values could
+/// overflow in additions. It is above 2^62 because clusters that accepted a huge term under an
+/// earlier release have terms near 2^62 on disk, and must keep working.
 const COUNTER_MAX: u64 = 1 << 63;
-/// Further ahead of ours than this no term is believed. Whoever campaigns alone, without a
-/// pre-vote and twenty times a second, gets there in seven years.
+/// Maximum distance by which a message's term may be ahead of ours. An isolated node that campaigns
+/// twenty times a second without pre-vote needs seven years to get this far.
 const TERM_AHEAD_MAX: u64 = 1 << 32;
-/// From here on a step is a leap, and leaps have to wait for each other.
+/// A term at least this far ahead of ours is a leap. Leaps are rate-limited.
 const TERM_LEAP: u64 = 1 << 10;
 
-/// Why the message must be dropped, if it must.
+/// Checks that a message is well formed. The error is the reason for dropping it.
 pub fn check(message: &Message) -> Result<(), &'static str> {
     let Message { from, term, body, .. } = message;
     if from.is_none() {
@@ -72,21 +74,24 @@ pub fn check(message: &Message) -> Result<(), &'static str> {
     }
 }
 
-/// How a term ahead of ours is to be taken.
+/// How plausible a term that is ahead of ours is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ahead {
-    /// Elections go that fast.
+    /// An ordinary increase, which is always accepted.
     Step,
-    /// Many elections must have been missed: believable once in an election timeout.
+    /// An increase that implies many missed elections. It is accepted at most once per election
+    /// timeout.
     Leap,
-    /// No election has reached it.
+    /// An increase that elections cannot have produced. It is never accepted.
     Never,
 }
 
-/// Terms are used up when nobody can count on, and a term once taken is never given back. So one
-/// that lies must not get far: 2^62 terms last 34 years against a liar who leaps as far as it may
-/// with every election timeout of a second, and longer against one that makes small steps, a
-/// million a second. A replica that has seen no term yet has nothing to compare with.
+/// Classifies `term` by how far it is ahead of `own`.
+///
+/// Terms never decrease, so a faulty peer could exhaust them and must be slowed down. With these
+/// limits, 2^62 terms last 34 years against a peer that makes the largest leap in every one-second
+/// election timeout, and longer against one that makes a million small steps per second. A replica
+/// that has not seen a term yet has nothing to compare with, and accepts any term.
 pub fn ahead(own: Term, term: Term) -> Ahead {
     match term.0.saturating_sub(own.0) {
         _ if own == Term::ZERO => Ahead::Step,

@@ -1,9 +1,9 @@
-//! A leader: it alone appends, and it decides what is committed, which reads are safe, and to
-//! whom it hands over. How entries reach the others is `replication`'s part of it.
+//! The leader role: it appends entries, advances the commit index, confirms reads and transfers
+//! leadership. Sending entries to the followers is in `replication`.
 //!
-//! Its own disk is one voter among the others: an append leaves for the followers at once and
-//! counts here only when `Input::Persisted` says so. Functions that can end the leadership
-//! return a `Reign` and leave it to `replica` to step down.
+//! The leader's own disk counts as one voter. New entries are sent to the followers at once, and
+//! count locally only after `Input::Persisted`. Functions that can end the leadership return a
+//! `Leadership`, and `replica` then steps down.
 
 use super::common::Common;
 use super::progress::{Mode, Progress, Window};
@@ -13,43 +13,44 @@ use crate::types::{ConfChange, Entry, EntryKind, LogIndex, MessageBody, NodeId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
+/// Whether a leader stays in its role or must step down, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Reign {
-    GoesOn,
-    Over(&'static str),
+pub enum Leadership {
+    Continues,
+    Ended(&'static str),
 }
 
 #[derive(Debug)]
 struct Transfer {
     to: NodeId,
     elapsed: u32,
-    told: bool,
+    timeout_now_sent: bool,
 }
 
 #[derive(Debug)]
 pub struct Leader {
-    /// Every other member of the configuration, learners included.
+    /// The replication progress of every other member, learners included.
     pub(super) peers: BTreeMap<NodeId, Progress>,
-    /// The entry this leadership began with. Once it is committed, so is everything before it,
-    /// and the commit index is at least what any leader before could have acknowledged
-    /// (paper 5.4.2): from there on reads are safe.
+    /// Index of the empty entry that began this term. Once it is committed, so are all earlier
+    /// entries, and the commit index covers everything that earlier leaders acknowledged (paper
+    /// 5.4.2). Only then are reads safe.
     pub(super) first: LogIndex,
-    /// No change of configuration is proposed before this entry is applied: it is the newest
-    /// one that is, or may be, such a change.
+    /// Index of the newest entry that is, or may be, a configuration change. No further change is
+    /// accepted until this entry is applied.
     pending_conf: LogIndex,
     pub(super) reads: ReadQueue,
     transfer: Option<Transfer>,
-    /// What was appended in this term and is not committed.
+    /// The entries appended in this term that are not yet committed.
     uncommitted: Window,
     heartbeat_elapsed: u32,
 }
 
-/// When a message that carries no entries is worth sending.
+/// When to send a message to a follower although there are no entries to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Empty {
     Never,
-    /// If it tells the follower of a commit it has not been told of.
+    /// Only if the message gives the follower a newer commit index.
     ForCommit,
     Always,
 }
@@ -62,7 +63,7 @@ impl Leader {
         Leader {
             peers: others.map(|id| (id, progress())).collect(),
             first: last.next(),
-            // Anything up to here may be a change that somebody else proposed.
+            // Any existing entry may be a configuration change proposed by an earlier leader.
             pending_conf: last,
             reads: ReadQueue::default(),
             transfer: None,
@@ -71,7 +72,7 @@ impl Leader {
         }
     }
 
-    /// Begins the leadership of the current term: its first entry is appended and sent.
+    /// Starts leading the current term by appending an empty entry and sending it to the followers.
     pub fn new(common: &mut Common, fx: &mut Effects) -> Leader {
         let mut leader = Leader::of(common, || Progress::new(common.log.last(), false));
         let (term, index) = (common.term(), leader.first);
@@ -85,13 +86,15 @@ impl Leader {
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
         self.replicate_to_all(common, Empty::Never, fx);
-        // As good as a heartbeat to those who have answered all before it. Others' may be stuck in a queue.
+        // This append doubles as a heartbeat if it is the only one in flight to every follower.
+        // Behind earlier appends it might be stuck in a queue.
         if self.is_streaming(common) && self.peers.values().all(|peer| peer.window.len() == 1) {
             self.heartbeat_elapsed = 0;
         }
     }
 
-    /// Whether everybody was sent everything, and nothing waits for a heartbeat's answer.
+    /// Returns true if every follower has been sent all entries, and no read is waiting for
+    /// heartbeat replies.
     fn is_streaming(&self, common: &Common) -> bool {
         let has_all =
             |peer: &Progress| peer.mode == Mode::Replicate && peer.next > common.log.last();
@@ -112,7 +115,7 @@ impl Leader {
         let bytes_max = common.config.bounds.uncommitted_bytes_max;
         let mut bytes = self.uncommitted.bytes;
         let fitting = entries.iter().take_while(|entry| {
-            // One proposal fits, however large, when nothing else is under way.
+            // Accept a proposal of any size if nothing else is uncommitted.
             let alone = bytes == 0;
             bytes = bytes.saturating_add(entry.cost());
             alone || bytes <= bytes_max
@@ -152,8 +155,9 @@ impl Leader {
         self.append(common, vec![Entry { term, index, kind: EntryKind::ConfChange, data }], fx);
     }
 
-    /// A joint configuration that asks for it is left as soon as the change that entered it is
-    /// applied, or by a tick after that: a hand-over may have been under way just then.
+    /// Proposes leaving a joint configuration that has `auto_leave` set. This is called when
+    /// entries are applied, and also on every tick, because a leadership transfer may have blocked
+    /// the first attempt.
     pub fn leave_joint_if_due(&mut self, common: &mut Common, fx: &mut Effects) {
         let due = common.conf.auto_leave && self.pending_conf <= common.apply.applied();
         if due && self.transfer.is_none() {
@@ -162,83 +166,88 @@ impl Leader {
         }
     }
 
-    /// Another configuration is in force.
-    pub fn on_conf(&mut self, common: &mut Common, fx: &mut Effects) -> Reign {
+    /// Adjusts the leader to a configuration that has just taken effect.
+    pub fn on_conf(&mut self, common: &mut Common, fx: &mut Effects) -> Leadership {
         let members = common.conf.members();
         self.peers.retain(|id, _| members.binary_search(id).is_ok());
         for id in members {
             if id != common.id() && !self.peers.contains_key(&id) {
-                // Taken for active, so that the next quorum check does not hold it against us
-                // that it could not have answered yet.
+                // A new member starts as active, because it may have no time to reply before the
+                // next quorum check.
                 self.peers.insert(id, Progress::new(common.log.last(), true));
             }
         }
         if self.transfer.as_ref().is_some_and(|transfer| !common.is_voter(transfer.to)) {
             self.abort_transfer(fx);
         }
-        // A smaller quorum may have been reached already; and whoever is new hears from us.
-        self.commit_what_is_reached(common, fx);
+        // The new quorum may already have more entries, and new members need a first probe.
+        self.maybe_commit(common, fx);
         self.replicate_to_all(common, Empty::ForCommit, fx);
         if !common.is_voter(common.id()) {
-            return Reign::Over("no longer a voter");
+            return Leadership::Ended("no longer a voter");
         }
         self.serve_reads(common, fx);
-        Reign::GoesOn
+        Leadership::Continues
     }
 
-    pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> Reign {
+    pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> Leadership {
         common.election_elapsed += 1;
         self.heartbeat_elapsed += 1;
         if let Some(transfer) = &mut self.transfer {
             transfer.elapsed += 1;
             if transfer.elapsed >= common.config.election_ticks {
-                // It may have won by now, or never will; either way proposals go on.
+                // The transfer has timed out. Whether or not the target has won by now, accept
+                // proposals again.
                 self.abort_transfer(fx);
             }
         }
         if common.election_elapsed >= common.config.election_ticks {
             common.election_elapsed = 0;
-            if common.config.check_quorum && !self.hears_a_quorum(common) {
-                return Reign::Over("no quorum responded within an election timeout");
+            if common.config.check_quorum && !self.is_quorum_active(common) {
+                return Leadership::Ended("no quorum responded within an election timeout");
             }
-            self.upkeep_snapshots(common, fx);
+            self.maintain_snapshots(common, fx);
             for peer in self.peers.values_mut() {
                 peer.active = false;
             }
-            // Until they answer, none of them would be chosen for a hand-over.
+            // Send a heartbeat now, because an inactive peer is not chosen for a leadership
+            // transfer.
             self.heartbeat_elapsed = common.config.heartbeat_ticks;
         }
         if self.heartbeat_elapsed >= common.config.heartbeat_ticks || !self.is_streaming(common) {
             self.heartbeat(common, fx);
         }
         self.leave_joint_if_due(common, fx);
-        Reign::GoesOn
+        Leadership::Continues
     }
 
-    fn hears_a_quorum(&self, common: &Common) -> bool {
+    fn is_quorum_active(&self, common: &Common) -> bool {
         let me = common.id();
         quorum::holds(&common.conf, |id| {
             id == me || self.peers.get(&id).is_some_and(|peer| peer.active)
         })
     }
 
-    /// Tells everyone that the leader lives, what is committed, and which round of reads asks.
+    /// Sends every peer a heartbeat with the commit index and the context of the pending read
+    /// round.
     fn heartbeat(&mut self, common: &Common, fx: &mut Effects) {
         self.heartbeat_elapsed = 0;
-        // The round that is out may have been lost on the way, and what waits should not wait
-        // for its answer then: one more round asks for both.
-        if self.reads.has_waiting() && self.is_ground_firm(common) {
+        // The heartbeats of the round in flight may have been lost, so queued reads should not wait
+        // for it. Replies to a new round confirm both rounds.
+        if self.reads.has_waiting() && self.has_committed_in_term(common) {
             self.reads.begin_round(common.commit());
         }
-        let context = self.reads.asking();
+        let context = self.reads.heartbeat_context();
         for (&id, peer) in &self.peers {
-            // Never beyond what it is known to have: what follows there may not be ours.
+            // Cap the commit index at the match index, past which the follower's log may differ
+            // from ours.
             let commit = common.commit().min(peer.matched);
             common.send(id, MessageBody::Heartbeat { commit, context }, fx);
         }
     }
 
-    /// Ticks start again after a pause: nobody was asked, so nobody's silence counts.
+    /// Resumes leading after quiescence. All peers count as active, because they had no heartbeats
+    /// to reply to.
     pub fn wake(&mut self, common: &mut Common, fx: &mut Effects) {
         common.election_elapsed = 0;
         for peer in self.peers.values_mut() {
@@ -247,13 +256,13 @@ impl Leader {
         self.heartbeat(common, fx);
     }
 
-    /// Commits what a quorum has persisted, if it is of this term (paper 5.4.2, figure 8: a
-    /// majority that holds an entry of an earlier term may still lose it). True when that is
-    /// news, which the followers then want to hear.
-    fn commit_what_is_reached(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
+    /// Commits the highest index that a quorum has persisted, if its entry is from the current
+    /// term. An entry from an earlier term can be overwritten even when a majority has it (paper
+    /// 5.4.2, figure 8). Returns true if the commit index advanced.
+    fn maybe_commit(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
         let (me, own) = (common.id(), common.log.persisted());
         let reached = LogIndex(quorum::reached(&common.conf, |id| match self.peers.get(&id) {
-            Some(peer) => peer.vouches().0.0,
+            Some(peer) => peer.quorum_acks().0.0,
             None if id == me => own.0,
             None => 0,
         }));
@@ -266,15 +275,17 @@ impl Leader {
         true
     }
 
-    /// A match index has moved, somebody's or our own: commit, and tell everyone who can use it.
+    /// Tries to advance the commit index after a follower's or our own match index has moved, and
+    /// notifies the followers if it did.
     pub(super) fn on_match(&mut self, common: &mut Common, fx: &mut Effects) {
-        if self.commit_what_is_reached(common, fx) {
+        if self.maybe_commit(common, fx) {
             self.replicate_to_all(common, Empty::ForCommit, fx);
         }
     }
 
-    /// Whether the commit index covers everything that was ever acknowledged.
-    fn is_ground_firm(&self, common: &Common) -> bool {
+    /// Returns true once an entry of this term is committed. The commit index then covers every
+    /// write that was ever acknowledged.
+    fn has_committed_in_term(&self, common: &Common) -> bool {
         common.commit() >= self.first
     }
 
@@ -289,7 +300,9 @@ impl Leader {
         }
     }
 
-    /// Answers a read of one that follows in this term, if it and we are a quorum: see `read_index`.
+    /// Answers a read from a follower in the current term immediately, if that follower and the
+    /// leader form a quorum. Returns false if the read needs a heartbeat round. The `read_index`
+    /// module explains why this is safe.
     pub fn answer_follower(
         &self,
         common: &Common,
@@ -297,9 +310,9 @@ impl Leader {
         context: u64,
         fx: &mut Effects,
     ) -> bool {
-        let follows = self.peers.get(&from).is_some_and(|peer| !peer.denies);
+        let follows = self.peers.get(&from).is_some_and(|peer| !peer.is_suspect);
         let is_known = |id| id == common.id() || id == from && follows;
-        let answers = self.is_ground_firm(common) && quorum::holds(&common.conf, is_known);
+        let answers = self.has_committed_in_term(common) && quorum::holds(&common.conf, is_known);
         if answers {
             let index = common.commit();
             common.send(from, MessageBody::ReadIndexReply { context, index }, fx);
@@ -307,12 +320,13 @@ impl Leader {
         answers
     }
 
-    /// Answers the rounds a quorum has confirmed, and begins the next one if reads wait.
+    /// Answers the read rounds that a quorum has confirmed, and starts the next round if reads are
+    /// queued.
     pub(super) fn serve_reads(&mut self, common: &Common, fx: &mut Effects) {
         let me = common.id();
         while !self.reads.is_empty() {
-            if !self.reads.is_round_out() {
-                if !self.is_ground_firm(common) {
+            if !self.reads.is_round_in_flight() {
+                if !self.has_committed_in_term(common) {
                     return;
                 }
                 self.reads.begin_round(common.commit());
@@ -321,7 +335,7 @@ impl Leader {
                 }
             }
             let confirmed = quorum::reached(&common.conf, |id| match self.peers.get(&id) {
-                Some(peer) => peer.vouches().1,
+                Some(peer) => peer.quorum_acks().1,
                 None if id == me => u64::MAX,
                 None => 0,
             });
@@ -333,7 +347,7 @@ impl Leader {
                     common.send(read.from, MessageBody::ReadIndexReply { context, index }, fx);
                 }
             });
-            if self.reads.is_round_out() {
+            if self.reads.is_round_in_flight() {
                 return;
             }
         }
@@ -349,8 +363,8 @@ impl Leader {
         } else {
             self.abort_transfer(fx);
             fx.push(Effect::Note(Note::TransferStarted { to }));
-            self.transfer = Some(Transfer { to, elapsed: 0, told: false });
-            self.hand_over_if_ready(common, to, fx);
+            self.transfer = Some(Transfer { to, elapsed: 0, timeout_now_sent: false });
+            self.send_timeout_now_if_ready(common, to, fx);
             if let Some(peer) = self.peers.get_mut(&to) {
                 Leader::replicate(peer, to, common, Empty::Never, fx);
             }
@@ -359,13 +373,14 @@ impl Leader {
         fx.push(Effect::Note(Note::TransferRefused { to, why }));
     }
 
-    /// The successor has everything: it need not wait for its timeout.
-    pub(super) fn hand_over_if_ready(&mut self, common: &Common, to: NodeId, fx: &mut Effects) {
-        let Some(transfer) = self.transfer.as_mut().filter(|t| t.to == to && !t.told) else {
+    /// Sends `TimeoutNow` to the transfer's target once it has the whole log, so that it campaigns
+    /// immediately.
+    pub(super) fn send_timeout_now_if_ready(&mut self, common: &Common, to: NodeId, fx: &mut Effects) {
+        let Some(transfer) = self.transfer.as_mut().filter(|t| t.to == to && !t.timeout_now_sent) else {
             return;
         };
         if self.peers.get(&to).is_some_and(|peer| peer.matched == common.log.last()) {
-            transfer.told = true;
+            transfer.timeout_now_sent = true;
             common.send(to, MessageBody::TimeoutNow, fx);
         }
     }
@@ -380,11 +395,12 @@ impl Leader {
         self.transfer.as_ref().map_or(NodeId::NONE, |transfer| transfer.to)
     }
 
-    /// Whether every follower that is present has everything, and nobody waits for anything.
+    /// Returns true if every follower for which `is_present` holds has the whole log, and no read,
+    /// transfer or commit is pending.
     pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
         let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
             true => peer.is_caught_up(common.log.last()),
-            // The state that is kept for it is given back by a tick.
+            // Only a tick releases the snapshot that is pinned for an unreachable follower.
             false => peer.state() != PeerState::Snapshot,
         };
         self.reads.is_empty()
@@ -395,14 +411,15 @@ impl Leader {
             && self.peers.iter().all(is_served)
     }
 
-    /// Of one that is quiet towards all: see `Folded::reign`.
-    pub fn fold(&self) -> Option<(LogIndex, u64)> {
+    /// Returns the state to keep when a leader that is quiet toward all peers is evicted (see
+    /// `Folded::leader_state`), or `None` if some peer's progress would be lost.
+    pub fn evicted_state(&self) -> Option<(LogIndex, u64)> {
         let is_plain =
-            |peer: &Progress| !peer.denies && !peer.has_forgotten && peer.reading.is_none();
+            |peer: &Progress| !peer.is_suspect && !peer.has_lost_log && peer.reading.is_none();
         self.peers.values().all(is_plain).then(|| (self.first, self.reads.newest()))
     }
 
-    pub fn unfold(common: &Common, (first, newest_round): (LogIndex, u64)) -> Leader {
+    pub fn from_evicted_state(common: &Common, (first, newest_round): (LogIndex, u64)) -> Leader {
         let last = common.log.last();
         let caught_up = || Progress {
             matched: last,

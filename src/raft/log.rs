@@ -1,5 +1,5 @@
-//! One group's log, as a replica sees it: every term, the newest entries, and how much of it is
-//! known to be on disk.
+//! A replica's in-memory view of its Raft log: the terms of all entries, a cache of the newest
+//! entries, and how much of the log is known to be durable.
 //!
 //! ```text
 //!    start          persisted      last
@@ -10,17 +10,18 @@
 //! ```
 //!
 //! Invariants:
-//! - `start.0 <= persisted <= last`; `start.1` is the term of the entry at `start.0`.
-//! - Terms never decrease along the log; runs cover `start.0 + 1 ..= last` without gaps.
-//! - The cache is a suffix of the log and holds every entry that is not persisted: what left
-//!   memory can be read back. Only persisted entries are evicted.
-//! - Commit and apply are not the log's business; the caller truncates only what it may.
+//! - `start.0 <= persisted <= last`, and `start.1` is the term of the entry at `start.0`.
+//! - Terms never decrease along the log, and the runs cover `start.0 + 1 ..= last` without gaps.
+//! - The cache is a suffix of the log. Only persisted entries are evicted, so any entry that is not
+//!   cached can be read back from the WAL.
+//! - The log does not track the commit or applied index. The caller must not truncate committed
+//!   entries.
 
 use crate::types::{Entry, EntryKind, LogIndex, Term};
 use std::collections::VecDeque;
 
-/// A checked piece of somebody's log: what an append carries once it has passed the gate.
-/// Indexes are `prev.0 + 1, + 2, ...`; terms start at `prev.1` or later and never decrease.
+/// The validated entries of an append message. Their indexes are consecutive from `prev.0 + 1`, and
+/// their terms start at `prev.1` or higher and never decrease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogSlice {
     prev: (LogIndex, Term),
@@ -28,7 +29,7 @@ pub struct LogSlice {
 }
 
 impl LogSlice {
-    /// The gate. `term` is the sender's: no entry can be newer.
+    /// Validates the entries of an append. `term` is the sender's term, which no entry may exceed.
     pub fn valid(
         term: Term,
         prev: (LogIndex, Term),
@@ -60,17 +61,17 @@ impl LogSlice {
     }
 }
 
-/// What a look at a range of the log finds.
+/// The result of looking up a range of entries.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
-    /// In memory: from the asked index on, at least one.
+    /// At least one cached entry, starting at the requested index.
     Entries(Vec<Entry>),
-    /// Not in memory: the WAL has them up to this index.
+    /// The entries up to `to` are not cached and must be read from the WAL.
     Older { to: LogIndex },
 }
 
-/// One piece handed to the WAL and not yet reported durable. A piece that begins at or before
-/// the end of the one before it has replaced the log's suffix.
+/// A range of entries of one term that was emitted for the WAL and is not yet reported durable. A
+/// write that starts at or before the end of the previous one has replaced the log's suffix.
 #[derive(Clone, Copy, Debug)]
 struct Write {
     from: LogIndex,
@@ -82,24 +83,25 @@ struct Write {
 pub struct Log {
     start: (LogIndex, Term),
     last: LogIndex,
-    /// First index of each run of one term. Indexes and terms ascend.
+    /// The first index and the term of each run of entries with the same term, in ascending order.
     runs: VecDeque<(LogIndex, Term)>,
     /// The newest entries, without gaps, ending at `last`.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
     cache_bytes_max: usize,
     persisted: LogIndex,
-    /// In the order in which they were handed out, which is the order of the disk.
+    /// The outstanding writes, in the order in which they were emitted and will reach the disk.
     writes: VecDeque<Write>,
-    /// The `ConfChange` entries in the log that no verdict has come in for.
+    /// Indexes of the `ConfChange` entries for which `Input::ConfApplied` has not arrived yet.
     conf_changes: VecDeque<LogIndex>,
-    /// Entries up to here were on disk at boot and not in memory: any of them may be one.
+    /// Entries up to this index were not loaded at startup, so any of them may be a configuration
+    /// change.
     unseen: LogIndex,
 }
 
 impl Log {
-    /// The log as found on disk. Panics when the parts do not fit together: the WAL has checked
-    /// them, so they cannot come from a damaged file.
+    /// Creates the log from what recovery found on disk. Panics if the arguments are inconsistent:
+    /// the WAL has validated them, so that is a bug and not a damaged file.
     pub fn new(
         start: (LogIndex, Term),
         last: LogIndex,
@@ -138,21 +140,21 @@ impl Log {
         log
     }
 
-    /// The last trimmed entry.
+    /// Returns the index and term of the last trimmed entry.
     pub fn start(&self) -> (LogIndex, Term) {
         self.start
     }
     pub fn last(&self) -> LogIndex {
         self.last
     }
-    /// The first index of each run of one term.
+    /// Returns the first index and the term of each run of entries with the same term.
     pub fn runs(&self) -> impl Iterator<Item = (LogIndex, Term)> {
         self.runs.iter().copied()
     }
     pub fn last_term(&self) -> Term {
         self.runs.back().map_or(self.start.1, |run| run.1)
     }
-    /// Durable up to here, as far as is known.
+    /// Returns the index up to which the log is known to be durable.
     pub fn persisted(&self) -> LogIndex {
         self.persisted
     }
@@ -161,7 +163,8 @@ impl Log {
         self.cache_bytes
     }
 
-    /// The term of an entry of the log, or of its start; `None` outside.
+    /// Returns the term of the entry at `index`, which may be the last trimmed entry, or `None` if
+    /// the index is outside the log.
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index > self.last || index < self.start.0 {
             return None;
@@ -182,14 +185,16 @@ impl Log {
         self.term(index) == Some(term)
     }
 
-    /// Whether a log that ends so is as good as this one (paper 5.4.1).
+    /// Returns true if a log that ends with the given entry is at least as up to date as this one
+    /// (paper 5.4.1).
     pub fn is_up_to_date(&self, last: LogIndex, last_term: Term) -> bool {
         (last_term, last) >= (self.last_term(), self.last)
     }
 
-    /// The newest place at or before `index` where this log could agree with one that has `term`
-    /// at `index`: the newest whose own term is not larger. Skips a whole term per step.
-    pub fn agree_before(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
+    /// Returns the last position at or before `index` whose term is at most `term`. This is the
+    /// last position where this log could match a log that has `term` at `index`. The search skips
+    /// a whole term per step.
+    pub fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
         let mut index = index.min(self.last);
         if index <= self.start.0 {
             return self.start;
@@ -204,8 +209,8 @@ impl Log {
         self.start
     }
 
-    /// The entries from `from` through `to`, at most `bytes_max` and `count_max` of them but at
-    /// least one. The range must lie in the log and not be empty.
+    /// Looks up the entries `from..=to`, limited to `bytes_max` bytes and `count_max` entries, but
+    /// at least one entry. The range must be non-empty and inside the log.
     pub fn find(&self, from: LogIndex, to: LogIndex, bytes_max: usize, count_max: usize) -> Found {
         assert!(self.start.0 < from, "entry {from} is trimmed");
         assert!(from <= to, "an empty range from {from}");
@@ -228,8 +233,9 @@ impl Log {
         Found::Entries(entries)
     }
 
-    /// Whether `entries`, read back from disk, are what the log has from `from` on.
-    pub fn is_part(&self, from: LogIndex, entries: &[Entry]) -> bool {
+    /// Returns true if `entries`, which were read back from the WAL, still match the log from
+    /// `from` on.
+    pub fn contains_entries(&self, from: LogIndex, entries: &[Entry]) -> bool {
         self.start.0 < from
             && entries
                 .iter()
@@ -237,12 +243,12 @@ impl Log {
                 .all(|(e, index)| e.index.0 == index && self.matches(e.index, e.term))
     }
 
-    /// The index of the oldest entry in memory, or the one after the log's end.
+    /// Returns the index of the oldest cached entry, or `last + 1` if the cache is empty.
     fn cache_first(&self) -> LogIndex {
         self.cache.front().map_or(self.last.next(), |entry| entry.index)
     }
 
-    /// Adds `entries` after the log.
+    /// Appends `entries` to the end of the log.
     pub fn append(&mut self, entries: Vec<Entry>) {
         let mut previous = (self.last, self.last_term());
         for entry in &entries {
@@ -254,7 +260,7 @@ impl Log {
             if entry.kind == EntryKind::ConfChange {
                 self.conf_changes.push_back(entry.index);
             }
-            self.note_write(entry.index, entry.term);
+            self.record_write(entry.index, entry.term);
             previous = (entry.index, entry.term);
         }
         self.last = previous.0;
@@ -262,9 +268,11 @@ impl Log {
         self.evict(self.cache_bytes_max);
     }
 
-    /// What of `slice` is not in the log yet, truncating what contradicts it. The slice's `prev`
-    /// must match. `keep` is what must not be truncated: the commit index. Returns the entries to
-    /// append, and what was truncated.
+    /// Compares `slice` with the log and truncates any conflicting suffix. Returns the entries that
+    /// remain to be appended, and the range that was truncated.
+    ///
+    /// The slice's `prev` must match the log. `keep` is the commit index, up to which nothing may
+    /// be truncated.
     pub fn merge(
         &mut self,
         slice: LogSlice,
@@ -306,29 +314,30 @@ impl Log {
         self.persisted = self.persisted.min(self.last);
     }
 
-    fn note_write(&mut self, index: LogIndex, term: Term) {
+    fn record_write(&mut self, index: LogIndex, term: Term) {
         match self.writes.back_mut() {
             Some(write) if write.last.next() == index && write.term == term => write.last = index,
             _ => self.writes.push_back(Write { from: index, last: index, term }),
         }
     }
 
-    /// The disk reports that the log is durable through the entry (`term`, `index`).
+    /// Records the host's report that the log is durable up to the entry (`term`, `index`).
     ///
-    /// The report speaks of the log as it was *when the write was handed out*, and that log may
-    /// be gone. How index and term alone mislead:
-    /// 1. Entries 5, 6 of term 2 are handed to the WAL: write A.
-    /// 2. The leader of term 3 replaces 6 by its own: write B.
-    /// 3. The leader of term 4, which has the old 6, puts it back: write C.
-    /// 4. A's report arrives: (term 2, index 6). The log has exactly that entry at 6. But the
-    ///    disk holds A, perhaps B; if it stops here, 6 of term 3 comes back from the dead.
+    /// The report describes the log as it was *when the write was emitted*, and the log may have
+    /// changed since. Index and term alone can mislead (an ABA problem):
+    /// 1. Entries 5 and 6 of term 2 are emitted as write A.
+    /// 2. The leader of term 3 replaces entry 6 with its own, in write B.
+    /// 3. The leader of term 4, which has the old entry 6, puts it back in write C.
+    /// 4. The report for A arrives: term 2, index 6. The log has exactly that entry, but the disk
+    ///    holds only A and perhaps B. After a crash now, entry 6 of term 3 could reappear.
     ///
-    /// So the writes are kept in order, and a report counts for the *oldest* write it fits: in
-    /// step 4 that is A, and everything a later write replaces is not counted (B begins at 6, so
-    /// the log is durable through 5). When one report stands for several writes that look the
-    /// same, this counts too little, never too much, until the next report.
+    /// The outstanding writes are therefore kept in order, and a report is credited to the *oldest*
+    /// write that it matches. Entries that a later write replaces do not count. In step 4 the
+    /// report matches A, and since B starts at 6, the log is durable up to 5. If one report covers
+    /// several identical writes, this underestimates until the next report, but it never
+    /// overestimates.
     ///
-    /// Returns false when no write fits: the report is of something forgotten.
+    /// Returns false if the report matches no outstanding write.
     pub fn persist(&mut self, term: Term, index: LogIndex) -> bool {
         let fits = |w: &Write| w.from <= index && index <= w.last && w.term == term;
         let Some(at) = self.writes.iter().position(fits) else {
@@ -348,7 +357,8 @@ impl Log {
         true
     }
 
-    /// Drops the prefix up to `index`, which must be persisted. False when it is gone already.
+    /// Removes the entries up to and including `index`, which must be persisted. Returns false if
+    /// they are already trimmed.
     pub fn trim(&mut self, index: LogIndex) -> bool {
         if index <= self.start.0 {
             return false;
@@ -373,7 +383,7 @@ impl Log {
         true
     }
 
-    /// Everything is replaced by a snapshot at this entry.
+    /// Discards the whole log, which continues after a snapshot at the given entry.
     pub fn restart(&mut self, index: LogIndex, term: Term) {
         assert!(index > self.start.0, "a snapshot after the log's start");
         self.start = (index, term);
@@ -384,30 +394,32 @@ impl Log {
         self.cache_bytes = 0;
         self.conf_changes.clear();
         self.unseen = LogIndex::ZERO;
-        // A write of no entries: reports of what was handed out before must not count for
-        // entries of the same index and term that come after.
+        // Push an empty write as a barrier, so that reports of earlier writes do not count for
+        // later entries with the same index and term.
         self.writes.push_back(Write { from: index.next(), last: index, term });
     }
 
-    /// Whether a configuration change may lie in `after + 1 ..= through`, its verdict not in yet.
+    /// Returns true if `after + 1 ..= through` may contain a configuration change that has not been
+    /// applied or rejected yet.
     pub fn has_conf_change(&self, after: LogIndex, through: LogIndex) -> bool {
         let unseen = after < self.unseen.min(through);
         unseen || self.conf_changes.iter().any(|index| after < *index && *index <= through)
     }
 
-    /// The verdict on the change at `index` is in.
+    /// Records that the configuration changes up to `index` have been applied or rejected.
     pub fn conf_change_decided(&mut self, index: LogIndex) {
         while self.conf_changes.front().is_some_and(|first| *first <= index) {
             self.conf_changes.pop_front();
         }
     }
 
-    /// The oldest configuration change seen whose verdict is not in.
+    /// Returns the index of the oldest known configuration change that has not been applied or
+    /// rejected yet.
     pub fn first_conf_change(&self) -> Option<LogIndex> {
         self.conf_changes.front().copied()
     }
 
-    /// Lets go of every entry that can be read back.
+    /// Evicts all persisted entries and releases spare capacity.
     #[cfg(test)]
     pub fn release_memory(&mut self) {
         while self.cache.front().is_some_and(|entry| entry.index <= self.persisted) {
@@ -424,7 +436,7 @@ impl Log {
         self.cache.extend(entries);
     }
 
-    /// Keeps nothing in memory that can be read back.
+    /// Evicts all persisted entries from the cache, to save memory while the replica is quiesced.
     pub fn shrink(&mut self) {
         self.evict(0);
         self.cache.shrink_to_fit();
@@ -445,7 +457,7 @@ impl Log {
         }
     }
 
-    /// Every invariant of the module's page, at the cost of a walk.
+    /// Asserts all the invariants in the module documentation. Walks the whole cache.
     #[cfg(test)]
     pub fn check(&self) {
         assert!(self.start.0 <= self.persisted && self.persisted <= self.last);

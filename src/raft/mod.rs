@@ -1,4 +1,4 @@
-//! Consensus for ONE group, as a pure state machine: inputs go in, effects come out.
+//! Raft consensus for one group, as a pure state machine: inputs go in, effects come out.
 //!
 //! ```text
 //!              Input                                  Effect
@@ -8,19 +8,24 @@
 //!   snapshot ready / installed / failed                   read ready, dropped, soft state, note
 //! ```
 //!
-//! # THE IDEA
+//! The *host* is the code that owns a `Replica`, feeds it inputs and carries out its effects.
 //!
-//! A group of replicas agrees on one log. Whoever wins an election of a *term* leads it, and only
-//! the leader appends; an entry that a majority has on disk, and that is of the leader's own term,
-//! is *committed*, and with it everything before it: it will be in the log of every later leader,
-//! because a vote is given only to a log that is at least as good, and any two majorities share a
-//! member. So every replica can apply committed entries, and all of them apply the same ones. The
-//! long form is Ongaro and Ousterhout's paper ("the paper" in these files; "the thesis" is
-//! Ongaro's), whose names are used throughout.
+//! # Overview
 //!
-//! # A WORKED TABLE
+//! A group of replicas agrees on one log. The replica that wins the election of a *term* is its
+//! leader, and only the leader appends. An entry of the leader's own term is *committed* once a
+//! majority has it on disk, and so is every entry before it. A committed entry is in the log of
+//! every later leader, because a replica votes only for a candidate whose log is at least as up to
+//! date as its own, and any two majorities share a member. Every replica can therefore apply
+//! committed entries, and all replicas apply the same ones.
 //!
-//! Nodes 1, 2, 3. Node 1 led term 2, put entry 3 in its own log only, and was cut off:
+//! For the full argument see Ongaro and Ousterhout's paper ("the paper" in these files; "the
+//! thesis" is Ongaro's dissertation), whose terms are used throughout.
+//!
+//! # Example
+//!
+//! There are three nodes. Node 1 led term 2, appended entry 3 to its own log only, and was then
+//! partitioned from the others:
 //!
 //! ```text
 //!   index            1      2      3      4
@@ -33,81 +38,93 @@
 //!                         committed in term 2
 //! ```
 //!
-//! When 1 returns, the leader's append does not fit after its entry 3 of term 2. It refuses with a
-//! hint, the leader steps back a whole term, sends entries 3 and 4 of term 3, and node 1 truncates
-//! its entry 3: it was never committed, so nobody was told that it happened.
+//! When node 1 returns, the leader's append does not match node 1's entry 3 of term 2. Node 1
+//! rejects the append with a hint. The leader backs up by a whole term and sends entries 3 and 4 of
+//! term 3, and node 1 truncates its entry 3. That entry was never committed, so no client was told
+//! that it succeeded.
 //!
-//! # THE DISK IS ASYNCHRONOUS
+//! # Asynchronous persistence
 //!
-//! A step never waits. What must be durable is an effect (`SaveHardState`, `Append`, `LogStart`,
-//! `Trim`), in order; what one step yields goes into one atomic batch of the WAL. Two rules follow:
+//! A step never blocks. Everything that must become durable is emitted as an effect
+//! (`SaveHardState`, `Append`, `LogStart`, `Trim`), in order, and the effects of one step go into
+//! one atomic WAL batch. Two rules follow:
 //!
-//! - **Promises wait.** A vote, the request for one, and the acceptance of an append leave by
-//!   `SendOncePersisted`: only when everything emitted before them is on disk. A candidate's own
-//!   vote is such a message to itself.
-//! - **The leader's disk is one voter.** Its append leaves for the followers at once, and counts at
-//!   home only when `Input::Persisted` names it, by term *and* index; even that can speak of a log
-//!   that is gone (`log`, "how index and term alone mislead").
+//! - **Messages that promise durability wait for the disk.** Votes, vote requests and
+//!   acknowledgements of appends are emitted as `SendOncePersisted`, and are sent only when
+//!   everything emitted before them is on disk. A candidate's own vote is such a message, addressed
+//!   to itself.
+//! - **The leader's disk counts as one voter.** The leader sends new entries to the followers at
+//!   once, and counts its own copy only when `Input::Persisted` reports it by term *and* index.
+//!   Even that report can refer to entries that have since been replaced; see `Log::persist`.
 //!
-//! Committed entries are handed out whether or not this node's own disk has them: a quorum does.
-//! The host holds back what must not outrun its disk (a checkpoint, see architecture).
+//! Committed entries are emitted for applying whether or not this node's disk has them, because a
+//! quorum does. The host must delay anything that may not get ahead of the local WAL, such as a
+//! checkpoint (see ARCHITECTURE.md).
 //!
-//! # WHEN A DISK FORGETS
+//! # Disks that lose acknowledged writes
 //!
-//! Every promise rests on a disk that remembers it. A data directory that was put back from an
-//! older copy has forgotten votes and acknowledged entries, and nothing in it says so: its replica
-//! may vote a second time in a term, and for a log without entries that are committed because it
-//! once had them. Catching up does not mend that. The entries would come back, but in which terms
-//! it has voted nobody else knows; so it must never vote again under its id, and a quorum must not
-//! count on anything it says.
+//! Raft's safety depends on disks keeping what was synced. A data directory that was restored from
+//! an older copy has lost votes and acknowledged entries, and nothing in it shows that. Its replica
+//! may vote twice in one term, or vote for a candidate that lacks entries which were committed with
+//! this replica's acknowledgement. Catching up does not fix that: the entries would come back, but
+//! no other node knows in which terms the replica has voted. The replica must therefore never vote
+//! again under its ID, and nothing it says may count toward a quorum.
 //!
-//! Who finds out is the leader that it acknowledged those entries to. A heartbeat names no commit
-//! index beyond what the follower has made durable, so one after the end of its log proves the
-//! loss: the replica says `Note::OlderCopy`, falls silent, and its host ends the member, which has
-//! to be removed and added again, under a new id. Until then the leader takes back what it counted
-//! on (`Progress::vouches`), and probes once per heartbeat.
+//! The loss is detected through the leader that received the acknowledgements. The commit index in
+//! a heartbeat never exceeds what the follower has acknowledged as durable, so a commit index past
+//! the end of the follower's log proves the loss. The replica then emits `Note::OlderCopy` and
+//! stops taking part, and its host stops the member, which must be removed and added again under a
+//! new ID. Until then the leader excludes the follower from quorums (`Progress::quorum_acks`), and
+//! probes it once per heartbeat.
 //!
-//! What cannot be known: a leader elected since has no word of the old one's acknowledgements, and
-//! sees a log that is merely behind. That is also what lets a cluster go on whose disks were all
-//! put back from copies, each of another second: the newest log among them wins the election. And a
-//! replica that asks for a read before it has been found out vouches for its leader like any other.
+//! The detection has two limits. A leader that was elected later knows nothing of the
+//! acknowledgements that its predecessor received, and sees a follower that is merely behind. (This
+//! is also what lets a cluster continue when all its disks were restored from copies taken at
+//! different times: the most up-to-date log wins the election.) And a replica that forwards a read
+//! before the loss is detected confirms its leader's leadership like any other follower.
 //!
-//! # INVARIANTS
+//! # Invariants
 //!
-//! Asserted where they could break; `Replica::step` ends with those that span parts.
+//! The invariants are asserted where they could break. `Replica::step` ends by checking those that
+//! span several modules.
 //!
-//! - The term never decreases, and never leaps further than elections can have gone (`gate`): a
-//!   term once taken is used up for ever. In each term a replica votes at most once, and both survive a crash
-//!   before anyone hears of them.
-//! - `start <= applied <= commit <= last`, and `applied`, `commit`, `start` never decrease.
-//! - Nothing at or below the commit index is truncated. A leader truncates nothing at all.
-//! - A leader commits by counting only entries of its own term (paper, figure 8).
-//! - An entry reaches a log only after the entry that precedes it at its leader (log matching):
-//!   `log::LogSlice` is the only way in for entries of others.
-//! - A configuration is in force from the moment its entry is *applied* (not appended), one change
-//!   is under way at a time, and nobody campaigns while a committed change is unapplied here. Hence
-//!   the configurations of any two nodes that could win an election differ by one step at most, and
-//!   a step leaves no two disjoint majorities (`conf_change`).
-//! - No message, whatever it says, panics; no list grows without one of the `Bounds`.
+//! - The term never decreases, and never jumps further than elections could have taken it (`gate`),
+//!   because a term can never be reused. A replica votes at most once per term, and the term and
+//!   the vote are durable before any peer learns of them.
+//! - `start <= applied <= commit <= last`, and `applied`, `commit` and `start` never decrease.
+//! - No entry at or below the commit index is truncated. A leader never truncates its log.
+//! - A leader commits by counting replicas only for entries of its own term (paper, figure 8).
+//! - An entry is appended to a log only after the entry that precedes it in the leader's log (log
+//!   matching). Entries from other nodes can enter the log only through `log::LogSlice`.
+//! - A configuration takes effect when its entry is *applied*, not when it is appended. Only one
+//!   change is in progress at a time, and a replica does not campaign while it has a committed
+//!   change that is not yet applied. Hence the configurations of any two nodes that could win an
+//!   election differ by at most one step, and quorums of configurations that are one step apart
+//!   always overlap (`conf_change`).
+//! - No message causes a panic, whatever its content, and every list is limited by one of the
+//!   `Bounds`.
 //!
-//! # WHAT IS LEFT OUT
+//! # Out of scope
 //!
-//! - **Leases for reads.** A paused leader's ticks lag, so time proves nothing. Reads ask a quorum.
-//! - **Transport, storage, clocks, logging.** A tick is an input; `Note`s say what happened.
-//! - **Many groups.** Coalescing of heartbeats, rest and one disk for all are `multiraft`'s;
-//!   `Replica::is_quiet`, `Input::Rest` and `Input::Wake` are what it needs of us; whether the followers
-//!   have applied everything it has to find out itself.
-//! - **What an entry means.** Data is bytes. Only *that* an entry is a configuration change is
-//!   known, and its verdict comes back by `Input::ConfApplied`.
-//! - **Retrying.** A proposal that was appended may be lost with its leader; nobody is told, for
-//!   nobody here can know. One that was never appended comes back as `ProposalsDropped`.
+//! - **Lease-based reads.** The ticks of a paused leader lag behind real time, so elapsed time
+//!   proves nothing. Reads are confirmed with a quorum.
+//! - **Transport, storage, clocks and logging.** A tick is an input, and `Note`s report what
+//!   happened.
+//! - **Multiple groups.** `multiraft` coalesces heartbeats, quiesces idle groups and shares one
+//!   disk among all groups. This module supports it with `Replica::is_quiet`, `Input::Rest` and
+//!   `Input::Wake`. The host must find out by itself whether the followers have applied everything.
+//! - **The meaning of entries.** Entry data is opaque. The replica knows only *that* an entry is a
+//!   configuration change, and learns the outcome from `Input::ConfApplied`.
+//! - **Retries.** An appended proposal may be lost when the leader changes. That is not reported,
+//!   because the replica cannot know. A proposal that was never appended is returned in
+//!   `ProposalsDropped`.
 //!
-//! # READING ORDER
+//! # Reading order
 //!
-//! `replica` (the dispatcher: terms, roles) and `common` (what every role has); `follower`,
-//! `candidate`, `leader` with `replication`; the parts `log`, `progress`, `quorum`, `read_index`,
-//! `conf_change`, `apply`, `gate`. `scripts/*.txt` are stories with every message: `election.txt`
-//! first.
+//! Start with `replica` (dispatch by term and role) and `common` (the state that all roles share).
+//! Then read the roles: `follower`, `candidate`, and `leader` with `replication`. The building
+//! blocks are `log`, `progress`, `quorum`, `read_index`, `conf_change`, `apply` and `gate`.
+//! `scripts/*.txt` are test scenarios that show every message; start with `election.txt`.
 
 mod replica;
 
@@ -141,33 +158,37 @@ use crate::types::{
 };
 use bytes::Bytes;
 
-/// What one replica is told once, at its start.
+/// The settings of one replica, fixed when it is created.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
+    /// The ID of this replica's node. Must not be `NodeId::NONE`.
     pub id: NodeId,
+    /// The Raft group that the replica belongs to.
     pub group: GroupId,
-    /// Ticks without a leader before a follower campaigns; the timeout is drawn anew from
-    /// `election_ticks..2 * election_ticks` each time.
+    /// Ticks without contact from a leader before a follower campaigns. The actual timeout is drawn
+    /// from `election_ticks..2 * election_ticks` at every reset of the timer.
     pub election_ticks: u32,
-    /// Ticks in which followers that were sent everything hear of their leader once at least. While one
-    /// was not, or a read waits, there is a heartbeat with every tick.
+    /// Maximum number of ticks between messages from the leader to followers that have been sent
+    /// all entries. The leader sends a heartbeat on every tick while any follower has not, or a
+    /// read is pending.
     pub heartbeat_ticks: u32,
-    /// Ask "would you vote for me?" before raising the term (thesis 9.6).
+    /// Run a pre-vote round before incrementing the term (thesis 9.6).
     pub pre_vote: bool,
-    /// A leader that hears from no quorum for an election timeout steps down, and a follower
-    /// that hears from its leader refuses to vote.
+    /// If set, a leader steps down after an election timeout without replies from a quorum, and a
+    /// follower that has recently heard from its leader ignores vote requests.
     pub check_quorum: bool,
-    /// Seeds the election timeouts. Different on every node.
+    /// Seed for the randomized election timeouts. Must differ between nodes.
     pub seed: u64,
-    /// How the data of an `EntryKind::ConfChange` entry is written: `codec`'s business, handed in
-    /// so that this room knows no encoding.
+    /// Encodes the data of an `EntryKind::ConfChange` entry. It is passed in so that this module
+    /// does not depend on `codec`.
     pub encode_conf_change: fn(&ConfChange) -> Bytes,
+    /// Limits on message sizes, queues and memory.
     pub bounds: Bounds,
 }
 
 impl Config {
-    /// etcd's timing (a heartbeat each tick, an election after ten), pre-vote and check-quorum
-    /// on, every bound from `types::limits`.
+    /// Returns a configuration with etcd's timing (a heartbeat every tick, an election timeout of
+    /// ten ticks), pre-vote and check-quorum enabled, and the limits from `types::limits`.
     pub fn new(
         id: NodeId,
         group: GroupId,
@@ -188,22 +209,26 @@ impl Config {
     }
 }
 
-/// Everything that could grow, and how far it may.
+/// Limits on a replica's messages, queues and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Entries and entry bytes in one append message.
+    /// Maximum number of entries in one append message.
     pub append_entries_max: usize,
+    /// Maximum bytes of entries in one append message. A larger entry is sent alone.
     pub append_bytes_max: usize,
-    /// Append messages and entry bytes on their way to one follower.
+    /// Maximum number of unacknowledged append messages per follower.
     pub inflight_appends_max: usize,
+    /// Bytes of unacknowledged entries at which the leader stops sending to a follower.
     pub inflight_bytes_max: usize,
-    /// Persisted entry bytes kept in memory.
+    /// Size limit of the entry cache, in bytes. Entries that are not yet persisted are never
+    /// evicted.
     pub log_cache_bytes_max: usize,
-    /// Bytes a leader has appended and not yet committed.
+    /// Maximum bytes of entries that a leader has appended and not yet committed.
     pub uncommitted_bytes_max: usize,
-    /// Entry bytes handed out by `Effect::Apply` and not yet `Input::Applied`.
+    /// Limit on the bytes of entries emitted in `Effect::Apply` and not yet confirmed by
+    /// `Input::Applied`.
     pub apply_bytes_max: usize,
-    /// Read-index requests waiting at one replica.
+    /// Maximum number of pending read-index requests at one replica.
     pub reads_pending_max: usize,
 }
 
@@ -222,180 +247,246 @@ impl Default for Bounds {
     }
 }
 
-/// What a replica finds on its disk. The host guarantees `start <= applied <= last`, and that
-/// the log's entry at `applied` is the one the store has applied: after a crash between a
-/// snapshot's install and its `LogStart` record it first writes that record again.
+/// The persisted state from which a replica starts.
+///
+/// The host guarantees that `start <= applied <= last`, and that the log's entry at `applied` is
+/// the one that the store has applied. After a crash between installing a snapshot and writing its
+/// `LogStart` record, the host must first write that record again.
 #[derive(Clone, Debug, Default)]
 pub struct Boot {
+    /// The persisted term, vote and commit index.
     pub hard: HardState,
     /// The configuration as of `applied`.
     pub conf: ConfState,
-    /// What the state machine holds.
+    /// Index of the last entry that the state machine has applied.
     pub applied: LogIndex,
-    /// The last trimmed entry: the log holds `start.0 + 1 ..= last`.
+    /// Index and term of the last trimmed entry. The log holds `start.0 + 1 ..= last`.
     pub start: (LogIndex, Term),
+    /// Index of the last entry in the log, or `start.0` if the log is empty.
     pub last: LogIndex,
-    /// Run-length terms after `start`: the first index of each run.
+    /// The terms of the entries after `start`, run-length encoded as the first index and the term
+    /// of each run.
     pub terms: Vec<(LogIndex, Term)>,
     /// The newest entries, ending at `last`; may be shorter than the log, or empty.
     pub tail: Vec<Entry>,
 }
 
-/// Everything that can happen to a replica.
+/// An event or request that the host passes to `Replica::step`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
+    /// One tick of the logical clock has passed.
     Tick,
-    /// From another node, or from this one: a `SendOncePersisted` to itself comes back here.
+    /// A message from another node, or a `SendOncePersisted` message that this replica addressed to
+    /// itself.
     Message(Message),
+    /// Proposes commands for the log. A follower forwards them to its leader.
     Propose {
+        /// The encoded commands, one per entry.
         data: Vec<Bytes>,
     },
-    /// Taken by a leader only; elsewhere it is dropped with `Dropped::NotLeader`.
+    /// Proposes a configuration change. Only a leader accepts it; other replicas answer with
+    /// `Effect::ConfChangeDropped`.
     ProposeConfChange(ConfChange),
-    /// A client wants to read. `context` names the request (or a batch of them) and is never used
-    /// twice, not even by a later life of this process: an old answer would otherwise be taken
-    /// for a new one.
+    /// Requests a read index for a linearizable read. Answered by `Effect::ReadReady` or
+    /// `Effect::ReadDropped`.
     ReadIndex {
+        /// Identifies the request, or a batch of requests. It must never be reused, even after a
+        /// restart, because an old reply could be mistaken for a new one.
         context: u64,
     },
-    /// Hand the leadership to this node.
+    /// Transfers leadership to the given node.
     Transfer(NodeId),
-    /// Campaign now. A lone voter is told so at boot.
+    /// Starts a campaign now. The host sends this to a group's only voter at startup.
     Campaign,
-    /// A quorum can be reached: if nobody leads, campaign after so many ticks at the latest, with
-    /// 0 at once. A hint that costs safety nothing, as timeouts cost none; without pre-votes it is
-    /// not taken, for it could cost a living leader its term.
+    /// Hints that a quorum is reachable, so that a replica without a leader should campaign soon.
+    ///
+    /// Like any timeout, the hint cannot affect safety. It is ignored if pre-vote is disabled,
+    /// because the campaign could then depose a healthy leader.
     Hurry {
+        /// Maximum number of ticks until the campaign; 0 starts it at once.
         ticks: u32,
     },
-    /// The log is durable through the entry (`term`, `index`), which ended some `Effect::Append`.
-    /// Reported in the order of the appends, for each of them or for the newest of a batch.
+    /// The log is durable up to the given entry, which was the last entry of an `Effect::Append`.
+    /// The host reports appends in order: either each one, or only the newest of a batch.
     Persisted {
+        /// Term of the durable entry.
         term: Term,
+        /// Index of the durable entry.
         index: LogIndex,
     },
-    /// The state at `meta` is durable in the store and has replaced what was there.
+    /// Answers `Effect::InstallSnapshot`: the snapshot is durable in the store and has replaced the
+    /// previous state.
     SnapshotInstalled {
+        /// The metadata from the `Effect::InstallSnapshot`.
         meta: SnapshotMeta,
     },
-    /// It could not be fetched or installed. Every `InstallSnapshot` ends in one of the two.
+    /// The snapshot could not be fetched or installed. Every `Effect::InstallSnapshot` must be
+    /// answered with either this input or `SnapshotInstalled`.
     SnapshotRefused {
+        /// Index of the snapshot.
         index: LogIndex,
     },
-    /// Answers `ReadEntries`: entries from `from` on, at least one, or none when the read failed.
+    /// Answers `Effect::ReadEntries`.
     EntriesRead {
+        /// The `purpose` of the request.
         purpose: ReadFor,
+        /// The `from` index of the request.
         from: LogIndex,
+        /// At least one entry, starting at `from`, or none if the read failed.
         entries: Vec<Entry>,
     },
-    /// Answers `MakeSnapshot`: the state at `meta` is pinned and can be fetched.
+    /// Answers `Effect::MakeSnapshot`: the snapshot is pinned, and the follower can fetch it.
     SnapshotReady {
+        /// The follower that needs the snapshot.
         to: NodeId,
+        /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
-    /// It could not be made, or streaming it failed.
+    /// A snapshot for a follower could not be created or sent.
     SnapshotFailed {
+        /// The follower that needs the snapshot.
         to: NodeId,
     },
-    /// The state machine has run every entry up to here.
+    /// The state machine has applied every entry up to `index`.
     Applied {
+        /// Index of the last applied entry.
         index: LogIndex,
     },
-    /// The applier's verdict on a committed `ConfChange` entry: in force now, or refused (`None`).
-    /// Comes before an `Applied` that covers `index`.
+    /// The state machine has applied or rejected a committed `ConfChange` entry. Must come before
+    /// any `Applied` that covers `index`.
     ConfApplied {
+        /// Index of the entry.
         index: LogIndex,
+        /// The change that takes effect, or `None` if the state machine rejected it.
         change: Option<ConfChange>,
     },
-    /// A message to this node was lost on the way.
+    /// A message to the given node was lost in transit.
     Unreachable(NodeId),
-    /// The entries up to here are not needed any more: the store holds what they did.
+    /// Allows the log to be trimmed, because the store holds the effects of the entries. The
+    /// replica may trim less than is allowed.
     Trim {
+        /// Index of the last entry that may be removed.
         index: LogIndex,
     },
-    /// The host stops the ticks of a quiet replica, which lets go of the memory it can do without.
+    /// The host quiesces this quiet replica and stops ticking it. The replica frees its cache of
+    /// persisted entries.
     Rest,
-    /// The host takes them up again. For so many of the last ones nothing has come from the leader's node.
+    /// The host wakes this quiesced replica and resumes ticking it.
     Wake {
+        /// Number of ticks since the host last heard from the leader's node.
         silent_ticks: u32,
     },
 }
 
-/// Everything a replica can ask for. Order matters: what is to be durable goes into the WAL in
-/// this order, and what one `step` yields goes into ONE atomic batch.
+/// An action that a replica asks its host to perform.
+///
+/// Order matters: the host must write durable effects to the WAL in the order emitted, and all
+/// those of one `step` in a single atomic batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
+    /// Write the term, vote and commit index to the WAL.
     SaveHardState(HardState),
-    /// The log's suffix from `[0].index` on is replaced by these. Never empty, without gaps.
+    /// Write these entries to the WAL, replacing the log from the first entry's index on. The list
+    /// is never empty and has no gaps.
     Append(Vec<Entry>),
-    /// A snapshot was installed: the log is empty after this entry.
+    /// Record in the WAL that a snapshot was installed: the log is empty and continues after this
+    /// entry.
     LogStart {
+        /// Index of the last entry that the snapshot covers.
         index: LogIndex,
+        /// Term of the last entry that the snapshot covers.
         term: Term,
     },
-    /// The prefix up to and including this entry is gone.
+    /// Record in the WAL that the log up to and including this entry is removed.
     Trim {
+        /// Index of the last removed entry.
         index: LogIndex,
+        /// Term of the last removed entry.
         term: Term,
     },
-    /// May leave at once; never addressed to this node itself.
+    /// Send the message without waiting for the disk. It is never addressed to this node.
     Send(Message),
-    /// May leave once everything emitted before it, in this step and earlier ones, is durable.
-    /// Addressed to this node itself it comes back as `Input::Message` (its own vote).
+    /// Send the message once everything emitted before it, in this step and earlier ones, is
+    /// durable. A message addressed to this node (its own vote) must be passed back as
+    /// `Input::Message`.
     SendOncePersisted(Message),
-    /// Read `from..=to` back from the WAL, at most `bytes_max` bytes but at least one entry.
-    /// Only persisted entries are asked for.
+    /// Read entries back from the WAL and answer with `Input::EntriesRead`. Only persisted entries
+    /// are requested.
     ReadEntries {
+        /// What the entries are needed for.
         purpose: ReadFor,
+        /// Index of the first entry to read.
         from: LogIndex,
+        /// Index of the last entry to read.
         to: LogIndex,
+        /// Maximum bytes to read. At least one entry must be read, whatever its size.
         bytes_max: usize,
     },
-    /// Committed entries, each exactly once and in order. They may not be durable *here* yet: a
-    /// checkpoint waits until they are.
+    /// Apply these committed entries. Each entry is emitted exactly once and in order. The entries
+    /// may not yet be durable on this node, and a checkpoint must wait until they are.
     Apply(Vec<Entry>),
-    /// Reads under `context` may be served from a state that has applied `index`.
+    /// A read may be served once the state machine has applied `index`.
     ReadReady {
+        /// The context from `Input::ReadIndex`.
         context: u64,
+        /// The read index.
         index: LogIndex,
     },
-    /// Leadership was lost before it could be confirmed: ask again.
+    /// A read-index request failed, for example because leadership changed before it was confirmed.
+    /// The host may retry with a new context.
     ReadDropped {
+        /// The context from `Input::ReadIndex`.
         context: u64,
     },
-    /// Never appended: may be proposed again.
+    /// These proposals were never appended, so they can safely be proposed again.
     ProposalsDropped {
+        /// The dropped commands.
         data: Vec<Bytes>,
+        /// Why the commands were dropped.
         reason: Dropped,
     },
+    /// A proposed configuration change was not appended.
     ConfChangeDropped {
+        /// The dropped change.
         change: ConfChange,
+        /// Why the change was dropped.
         reason: Dropped,
     },
-    /// A follower needs entries that are trimmed: pin the state for it.
+    /// A follower needs trimmed entries. Pin a snapshot for it, and answer with
+    /// `Input::SnapshotReady` or `Input::SnapshotFailed`.
     MakeSnapshot {
+        /// The follower that needs the snapshot.
         to: NodeId,
     },
-    /// Fetch the state at `meta` from `from` and install it.
+    /// Fetch a snapshot and install it. Answer with `Input::SnapshotInstalled` or
+    /// `Input::SnapshotRefused`.
     InstallSnapshot {
+        /// The leader that offered the snapshot.
         from: NodeId,
+        /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
-    /// On change. `leader` is `NodeId::NONE` when unknown.
+    /// The leader, this replica's role or the term has changed.
     SoftState {
+        /// The current leader, or `NodeId::NONE` if unknown.
         leader: NodeId,
+        /// This replica's role.
         role: Role,
+        /// The current term.
         term: Term,
     },
-    /// A new configuration is in force.
+    /// A new configuration has taken effect.
     Conf(ConfState),
+    /// Reports an event, mainly for log output and statistics.
     Note(Note),
 }
 
-/// What entries are read back for.
+/// The reason for reading entries back from the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReadFor {
+    /// The leader needs the entries to replicate them to this follower.
     Follower(NodeId),
+    /// The entries are committed and must be applied.
     Apply,
 }
 
@@ -406,22 +497,27 @@ pub enum Dropped {
     NoLeader,
     /// A configuration change has to be proposed at the leader.
     NotLeader,
-    /// The leader is handing over.
+    /// A leadership transfer is in progress.
     Transferring,
-    /// Too many bytes are appended and not committed.
+    /// The leader's uncommitted entries would exceed `Bounds::uncommitted_bytes_max`.
     TooMany,
     /// Another configuration change is not applied yet.
     ConfPending,
-    /// The change does not fit the configuration in force.
+    /// The change is not valid for the current configuration.
     ConfInvalid,
 }
 
+/// A replica's role in its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Role {
+    /// Receives entries from the leader, or waits for a leader. Learners have this role too.
     #[default]
     Follower,
+    /// Collects pre-votes for the next term, without having entered it.
     PreCandidate,
+    /// Collects votes in the current term.
     Candidate,
+    /// Appends entries and replicates them.
     Leader,
 }
 
@@ -430,11 +526,12 @@ pub enum Role {
 pub struct Effects(Vec<Effect>);
 
 impl Effects {
+    /// Returns an empty list.
     pub fn new() -> Effects {
         Effects::default()
     }
-    /// Adds an effect. Neighbours that say the same thing in two parts become one: a newer hard
-    /// state replaces an older one, contiguous appends and applies merge.
+    /// Adds an effect, merging it with the previous one where possible: a newer hard state replaces
+    /// an older one, and contiguous `Append`s or `Apply`s are joined.
     pub fn push(&mut self, effect: Effect) {
         match (self.0.last_mut(), effect) {
             (Some(Effect::SaveHardState(old)), Effect::SaveHardState(new)) => *old = new,
@@ -447,15 +544,19 @@ impl Effects {
             (_, effect) => self.0.push(effect),
         }
     }
+    /// Removes and returns all effects, oldest first.
     pub fn drain(&mut self) -> std::vec::Drain<'_, Effect> {
         self.0.drain(..)
     }
+    /// Iterates over the effects, oldest first.
     pub fn iter(&self) -> std::slice::Iter<'_, Effect> {
         self.0.iter()
     }
+    /// Returns the number of effects.
     pub fn len(&self) -> usize {
         self.0.len()
     }
+    /// Returns true if there are no effects.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -468,52 +569,66 @@ fn follows(old: &[Entry], new: &[Entry]) -> bool {
     }
 }
 
-/// What a replica looks like from outside.
+/// A replica's current state, as returned by `Replica::status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
+    /// The ID of this replica's node.
     pub id: NodeId,
+    /// The current term.
     pub term: Term,
+    /// The node voted for in the current term, or `NodeId::NONE`.
     pub vote: NodeId,
+    /// This replica's role.
     pub role: Role,
+    /// The current leader, or `NodeId::NONE` if unknown.
     pub leader: NodeId,
+    /// Index of the last entry known to be committed.
     pub commit: LogIndex,
+    /// Index of the last entry that the state machine has applied.
     pub applied: LogIndex,
-    /// The last trimmed entry.
+    /// Index of the last trimmed entry.
     pub start: LogIndex,
+    /// Index of the last entry in the log.
     pub last: LogIndex,
     /// The term of the last entry.
     pub last_term: Term,
-    /// The log is known durable up to here.
+    /// Index up to which the log is known to be durable.
     pub persisted: LogIndex,
+    /// The configuration in effect.
     pub conf: ConfState,
-    /// Whom the leadership is being handed to, or `NodeId::NONE`.
+    /// The target of the leadership transfer in progress, or `NodeId::NONE`.
     pub transferee: NodeId,
-    /// One per other member, ascending; a leader's only.
+    /// The replication progress of each other member, sorted by ID. Empty unless this replica is
+    /// the leader.
     pub progress: Vec<PeerStatus>,
 }
 
-/// What a leader knows of one other member.
+/// A leader's view of the replication to one other member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
+    /// The member's ID.
     pub id: NodeId,
+    /// Whether the member is a learner.
     pub learner: bool,
+    /// How the leader currently replicates to the member.
     pub state: PeerState,
-    /// Persisted there and equal to the leader's log.
+    /// Index up to which the member's log is durable and matches the leader's.
     pub matched: LogIndex,
-    /// The next entry to send.
+    /// Index of the next entry to send.
     pub next: LogIndex,
-    /// Append messages on their way.
+    /// Number of unacknowledged append messages.
     pub inflight: usize,
-    /// Heard from since the last quorum check.
+    /// Whether the member has replied since the last quorum check.
     pub active: bool,
 }
 
+/// How a leader replicates to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerState {
-    /// Looking for the point where the logs agree, one append at a time.
+    /// The leader searches for the last matching entry, one append at a time.
     Probe,
-    /// Streaming.
+    /// The leader streams entries without waiting for each reply.
     Replicate,
-    /// Being brought up by a snapshot.
+    /// The member needs a snapshot, and the leader sends it no entries meanwhile.
     Snapshot,
 }

@@ -1,136 +1,203 @@
-//! What happened inside a step, for the host's log, the scripts and the simulator's coverage.
-//! Nothing acts on a note.
+//! Events that a step reports to its host.
 
 use crate::types::{LogIndex, NodeId, Term};
 use std::fmt;
 
+/// An event during a step, reported for log output, the test scripts and the simulator's coverage.
+/// The only one that the host must act on is `OlderCopy`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// A campaign began for `term`; `pre` only asks.
+    /// This replica started a campaign.
     Campaign {
+        /// The term of the election.
         term: Term,
+        /// Whether this is a pre-vote round.
         pre: bool,
     },
-    /// A campaign was not begun, and why.
+    /// This replica could not start a campaign.
     NoCampaign {
+        /// What prevented the campaign.
         why: &'static str,
     },
-    /// A campaign lost against a quorum of refusals.
+    /// A campaign received too many rejections to reach a quorum.
     CampaignLost {
+        /// The term of the election.
         term: Term,
+        /// Whether this was a pre-vote round.
         pre: bool,
     },
+    /// This replica won an election.
     Elected {
+        /// The term that it leads.
         term: Term,
+        /// Its last log index at the time of the election.
         last: LogIndex,
     },
-    /// The leader hands over to this replica: it campaigns at once.
+    /// The leader is transferring leadership to this replica, which campaigns immediately.
     ToldToLead {
+        /// The current leader.
         by: NodeId,
     },
-    /// A leader became a follower in its own term, and why.
+    /// This leader became a follower without a change of term.
     SteppedDown {
+        /// The current term.
         term: Term,
+        /// The reason for stepping down.
         why: &'static str,
     },
-    /// A message of a higher term was met.
+    /// A message with a higher term moved this replica to that term.
     NewerTerm {
+        /// The sender.
         from: NodeId,
+        /// The new term.
         term: Term,
     },
-    /// A request for a vote was ignored because a leader is alive.
+    /// A vote or pre-vote request was ignored because the leader was heard from recently.
     VoteIgnored {
+        /// The candidate.
         from: NodeId,
+        /// The term of the request.
         term: Term,
     },
+    /// This replica granted a vote or pre-vote.
     VoteGranted {
+        /// The candidate.
         to: NodeId,
+        /// The term of the election.
         term: Term,
+        /// Whether this was a pre-vote.
         pre: bool,
     },
+    /// This replica rejected a vote or pre-vote request.
     VoteRefused {
+        /// The candidate.
         to: NodeId,
+        /// The term of the election.
         term: Term,
+        /// Whether this was a pre-vote.
         pre: bool,
     },
-    /// A message that no correct peer sends was dropped.
+    /// A message that no correct peer would send was dropped.
     BadMessage {
+        /// The sender.
         from: NodeId,
+        /// The name of the message type.
         name: &'static str,
+        /// What was wrong with the message.
         why: &'static str,
     },
-    /// A message speaks of a term that no election can have reached since ours; it was dropped.
+    /// A message was dropped because its term is implausibly far ahead of ours.
     TermLeap {
+        /// The sender.
         from: NodeId,
+        /// The term in the message.
         term: Term,
     },
-    /// The leader knows this log to have been durable up to `acked`, and it ends before: what is on
-    /// this disk is an older copy. This replica takes no part any more.
+    /// This replica's log ends before entries that it has acknowledged, so its disk was restored
+    /// from an older copy. The replica no longer takes part in the group, and the host should stop
+    /// the member.
     OlderCopy {
+        /// An index that the leader knows this replica to have acknowledged.
         acked: LogIndex,
+        /// The last index in this replica's log.
         last: LogIndex,
     },
-    /// A follower's disk is an older copy: its log ends at `last`, and it had acknowledged `acked`.
+    /// A follower reported that its disk has lost acknowledged entries.
     LogLost {
+        /// The follower.
         peer: NodeId,
+        /// The highest index that the follower had acknowledged.
         acked: LogIndex,
+        /// The last index in the follower's log.
         last: LogIndex,
     },
-    /// A proposal or a read was met by a replica that cannot serve it, and it was not ours.
+    /// A proposal or read that another node forwarded was dropped, because this replica cannot
+    /// serve it.
     Unserved {
+        /// The node that forwarded the request.
         from: NodeId,
+        /// The name of the message type.
         name: &'static str,
     },
-    /// The suffix from here on gave way to the leader's.
+    /// This follower truncated entries that conflicted with the leader's log.
     Truncated {
+        /// The first truncated index.
         from: LogIndex,
+        /// The last truncated index.
         last: LogIndex,
     },
-    /// An append did not fit: the leader looks further back.
+    /// This follower rejected an append because its log lacks the preceding entry. The leader will
+    /// retry from an earlier index.
     AppendRefused {
+        /// The sender of the append.
         leader: NodeId,
+        /// Index of the preceding entry that did not match.
         prev: LogIndex,
     },
     /// The leader goes back to probing a follower.
     Probing {
+        /// The follower.
         peer: NodeId,
+        /// Index of the next entry to send.
         next: LogIndex,
     },
-    /// The leader starts to stream to a follower.
+    /// The leader starts streaming entries to a follower.
     Replicating {
+        /// The follower.
         peer: NodeId,
+        /// Index of the next entry to send.
         next: LogIndex,
     },
-    /// The entry a follower needs is trimmed.
+    /// A follower needs a snapshot, because its next entry is trimmed.
     SnapshotNeeded {
+        /// The follower.
         peer: NodeId,
+        /// Index of the trimmed entry that the follower needs.
         next: LogIndex,
     },
+    /// This follower did not install an offered snapshot.
     SnapshotIgnored {
+        /// The leader that offered the snapshot.
         from: NodeId,
+        /// Index of the snapshot.
         index: LogIndex,
+        /// Why the snapshot was not installed.
         why: &'static str,
     },
+    /// This follower installed a snapshot.
     SnapshotInstalled {
+        /// Index of the last entry that the snapshot covers.
         index: LogIndex,
+        /// Term of the last entry that the snapshot covers.
         term: Term,
     },
-    /// The snapshot's point is in the log already.
+    /// The log already had an offered snapshot's last entry, so only the commit index advanced.
     FastForward {
+        /// Index of the snapshot, and the new commit index.
         index: LogIndex,
     },
+    /// This leader started a leadership transfer.
     TransferStarted {
+        /// The target of the transfer.
         to: NodeId,
     },
+    /// A request to transfer leadership was rejected.
     TransferRefused {
+        /// The requested target.
         to: NodeId,
+        /// Why the request was rejected.
         why: &'static str,
     },
+    /// A leadership transfer timed out, was replaced by another, or its target is no longer a
+    /// voter.
     TransferAborted {
+        /// The target of the transfer.
         to: NodeId,
     },
-    /// A committed change of configuration was refused by the applier or does not fit.
+    /// A committed configuration change was rejected by the state machine, or is invalid for the
+    /// current configuration.
     ConfRefused {
+        /// Index of the change's entry.
         index: LogIndex,
     },
     /// The leader proposes to leave the joint configuration.
@@ -138,7 +205,7 @@ pub enum Note {
 }
 
 impl Note {
-    /// A short name for counters.
+    /// Returns the variant's name, for use as a counter label.
     pub fn name(&self) -> &'static str {
         match self {
             Note::Campaign { .. } => "Campaign",

@@ -1,16 +1,16 @@
-//! What a leader knows of one other member, and how fast it may send to it.
+//! A leader's replication progress and flow control for one other member.
 //!
 //! ```text
 //!              accepted                     needed entry is trimmed
 //!   Probe ----------------> Replicate      (Probe or Replicate) ----> Snapshot
-//!     ^                        |                                        |
-//!     +---- refused, lost -----+      accepted at or after its point,   |
-//!     +--------------------------------- refused, failed ---------------+
+//!     ^                       |   ^                                     |  |
+//!     +---- rejected, lost ---+   +-- accepted at or after log start ---+  |
+//!     +--------------------------------- refused, failed ------------------+
 //! ```
 //!
-//! *Probe* looks for the point where the logs agree: one append, then silence until it is
-//! answered or a heartbeat is. *Replicate* streams: `next` runs ahead of `matched`, and the
-//! window bounds how far. *Snapshot* sends nothing until the follower says where it stands.
+//! *Probe* searches for the last matching entry. The leader sends one append, and then waits for a
+//! reply to it or to a heartbeat. *Replicate* streams entries: `next` runs ahead of `matched` as
+//! far as the window allows. *Snapshot* sends no entries until the follower reports its position.
 
 use super::{Bounds, PeerState};
 use crate::types::LogIndex;
@@ -19,39 +19,41 @@ use std::collections::VecDeque;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// `paused` after each append until an answer comes.
+    /// `paused` is set after each append, until a reply arrives.
     Probe {
         paused: bool,
     },
     Replicate,
-    /// `None` until the host has pinned a state.
+    /// The snapshot offered to the follower, or `None` until the host has pinned one.
     Snapshot(Option<SnapshotMeta>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Persisted there and equal to our log. Only grows within a term. `matched < next`.
+    /// Index up to which the follower's log is durable and matches ours. It never decreases within
+    /// a term, and `matched < next`.
     pub matched: LogIndex,
-    /// The next entry to send.
+    /// Index of the next entry to send.
     pub next: LogIndex,
     pub mode: Mode,
     pub window: Window,
-    /// Heard from since the last quorum check.
+    /// Whether the follower has replied since the last quorum check.
     pub active: bool,
-    /// It refuses what it had acknowledged, and has acknowledged nothing since.
-    pub denies: bool,
-    /// It says itself that its disk has forgotten that.
-    pub has_forgotten: bool,
-    /// Entries from here are being read back from the WAL for it.
+    /// The follower rejected an append at an index that it had acknowledged, and has acknowledged
+    /// nothing since. It does not count toward quorums meanwhile.
+    pub is_suspect: bool,
+    /// The follower has reported that its disk lost acknowledged entries.
+    pub has_lost_log: bool,
+    /// The first index of a pending WAL read for this follower.
     pub reading: Option<LogIndex>,
-    /// The largest commit index a message in flight, or a received one, has told it.
+    /// The highest commit index sent to the follower, not counting heartbeats.
     pub sent_commit: LogIndex,
-    /// The newest read-index context it has acknowledged in this term.
+    /// The newest read-index context that the follower has acknowledged in this term.
     pub context: u64,
 }
 
 impl Progress {
-    /// A member the leader knows nothing of yet, except that it should end where `last` ends.
+    /// Returns the progress of a member with an unknown log. Probing starts after `last`.
     pub fn new(last: LogIndex, active: bool) -> Progress {
         Progress {
             matched: LogIndex::ZERO,
@@ -59,8 +61,8 @@ impl Progress {
             mode: Mode::Probe { paused: false },
             window: Window::default(),
             active,
-            denies: false,
-            has_forgotten: false,
+            is_suspect: false,
+            has_lost_log: false,
             reading: None,
             sent_commit: LogIndex::ZERO,
             context: 0,
@@ -75,40 +77,42 @@ impl Progress {
         }
     }
 
-    /// The follower has persisted our log up to `index`. True when that is news.
+    /// Records that the follower has persisted our log up to `index`. Returns true if that advances
+    /// the match index, or confirms it again after `mark_suspect`.
     pub fn accept(&mut self, index: LogIndex) -> bool {
-        let again = self.denies && !self.has_forgotten && index == self.matched;
-        let news = index > self.matched || again;
-        if news {
-            self.denies = self.has_forgotten;
+        let again = self.is_suspect && !self.has_lost_log && index == self.matched;
+        let advanced = index > self.matched || again;
+        if advanced {
+            self.is_suspect = self.has_lost_log;
             self.matched = index;
             self.next = self.next.max(index.next());
         }
         self.window.free(index);
-        news
+        advanced
     }
 
-    /// It refuses an append after an entry that it had acknowledged: an answer of long ago that has
-    /// lost its way, or its disk has lost the log. The next probe leaves with the next heartbeat's
-    /// answer, and until it accepts, nothing counts that it says.
-    pub fn deny(&mut self) {
+    /// Excludes the follower from quorums until it acknowledges an append again. This is called
+    /// when it rejects an append at an index that it had acknowledged, which means that either the
+    /// reply is very old or its disk has lost entries. The next heartbeat reply triggers a probe.
+    pub fn mark_suspect(&mut self) {
         self.probe(self.matched.next());
         self.mode = Mode::Probe { paused: true };
-        self.denies = true;
+        self.is_suspect = true;
     }
 
-    /// What a quorum may count on: (`matched`, `context`).
-    pub fn vouches(&self) -> (LogIndex, u64) {
-        if self.denies { (LogIndex::ZERO, 0) } else { (self.matched, self.context) }
+    /// Returns the match index and read context that count toward a quorum. Both are zero for a
+    /// suspect follower.
+    pub fn quorum_acks(&self) -> (LogIndex, u64) {
+        if self.is_suspect { (LogIndex::ZERO, 0) } else { (self.matched, self.context) }
     }
 
-    /// The follower refused an append after `refused` and names a point where the logs may
-    /// agree. False when the refusal is older than what is known by now.
+    /// Handles the rejection of an append whose previous index was `refused`, by probing from
+    /// `hint`, where the logs may match. Returns false if the rejection is stale.
     pub fn refuse(&mut self, refused: LogIndex, hint: LogIndex) -> bool {
         let stale = match self.mode {
-            // Known to match there: the refusal was overtaken.
+            // A later reply has shown that the logs match at this index.
             Mode::Replicate => refused <= self.matched,
-            // A probe is answered by its own refusal only.
+            // Only a rejection of the current probe counts.
             Mode::Probe { .. } => self.next.prev() != refused,
             Mode::Snapshot(_) => true,
         };
@@ -120,7 +124,7 @@ impl Progress {
         true
     }
 
-    /// Starts over from `next`, one append at a time.
+    /// Switches to probing from `next`, one append at a time.
     pub fn probe(&mut self, next: LogIndex) {
         assert!(next > self.matched, "probing after what is known to match");
         self.next = next;
@@ -146,7 +150,8 @@ impl Progress {
         self.mode = Mode::Snapshot(Some(meta));
     }
 
-    /// The snapshot did not arrive. Paused: the next heartbeat's answer tries again.
+    /// Returns to probing after a failed snapshot. The probe is paused until the next heartbeat
+    /// reply.
     pub fn snapshot_failed(&mut self) {
         self.probe(self.matched.next());
         self.mode = Mode::Probe { paused: true };
@@ -160,13 +165,15 @@ impl Progress {
         }
     }
 
-    /// Streaming, with everything up to `last` there. Whether it knows that to be committed is not asked: it may
-    /// have learned it from a heartbeat, of which `sent_commit` knows nothing.
+    /// Returns true if the follower is in `Replicate` mode and has every entry up to `last`. This
+    /// does not check that it knows the commit index, because it may have learned that from a
+    /// heartbeat, which `sent_commit` does not track.
     pub fn is_caught_up(&self, last: LogIndex) -> bool {
         self.mode == Mode::Replicate && self.matched == last
     }
 
-    /// An append of `bytes` up to `last` left (`None`: it carried no entries).
+    /// Records a sent append with `bytes` of entries up to `last`, which is `None` for an empty
+    /// append.
     pub fn sent_append(&mut self, last: Option<LogIndex>, bytes: usize) {
         match &mut self.mode {
             Mode::Probe { paused } => *paused = true,
@@ -181,38 +188,39 @@ impl Progress {
     }
 }
 
-/// Pieces of the log that are under way: to a follower, to a quorum's disks, to the state machine.
+/// Tracks batches of entries in flight: to a follower, to a quorum's disks, or to the state
+/// machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Window {
-    /// The last index and the bytes of each, oldest first.
-    pieces: VecDeque<(LogIndex, usize)>,
-    /// Of all of them.
+    /// The last index and the size in bytes of each batch, oldest first.
+    batches: VecDeque<(LogIndex, usize)>,
+    /// Total bytes of all batches.
     pub bytes: usize,
 }
 
 impl Window {
     pub fn is_full(&self, bounds: &Bounds) -> bool {
-        self.pieces.len() >= bounds.inflight_appends_max || self.bytes >= bounds.inflight_bytes_max
+        self.batches.len() >= bounds.inflight_appends_max || self.bytes >= bounds.inflight_bytes_max
     }
     pub fn len(&self) -> usize {
-        self.pieces.len()
+        self.batches.len()
     }
     pub fn add(&mut self, last: LogIndex, bytes: usize) {
-        assert!(self.pieces.back().is_none_or(|b| b.0 < last), "pieces leave in log order");
-        self.pieces.push_back((last, bytes));
+        assert!(self.batches.back().is_none_or(|b| b.0 < last), "batches are added in log order");
+        self.batches.push_back((last, bytes));
         self.bytes += bytes;
     }
-    /// Everything up to `index` has arrived.
+    /// Removes the batches that end at or before `index`.
     pub fn free(&mut self, index: LogIndex) {
-        while let Some(&(last, bytes)) = self.pieces.front()
+        while let Some(&(last, bytes)) = self.batches.front()
             && last <= index
         {
-            self.pieces.pop_front();
+            self.batches.pop_front();
             self.bytes -= bytes;
         }
     }
     fn clear(&mut self) {
-        self.pieces.clear();
+        self.batches.clear();
         self.bytes = 0;
     }
 }
@@ -231,10 +239,10 @@ mod tests {
         assert!(!p.refuse(at(9), at(3)), "an older probe's refusal");
         assert!(p.refuse(at(10), at(3)));
         assert_eq!(p.next, at(4));
-        // A hint ahead of the refused point never moves the probe forward.
+        // A hint past the rejected index never moves the probe forward.
         assert!(p.refuse(at(3), at(90)));
         assert_eq!(p.next, at(3));
-        // Nor does one after what matches move it further back.
+        // A hint before the match index never moves the probe below that index.
         p.accept(at(1));
         assert!(p.refuse(at(2), at(0)));
         assert_eq!(p.next, at(2));
@@ -271,17 +279,17 @@ mod tests {
     }
 
     #[test]
-    fn who_denies_its_word_vouches_for_nothing_until_it_gives_it_again() {
+    fn a_suspect_follower_counts_for_no_quorum_until_it_acknowledges_again() {
         let mut p = Progress::new(at(10), true);
         p.accept(at(10));
-        p.deny();
-        assert_eq!((p.vouches().0, p.is_paused()), (at(0), true));
+        p.mark_suspect();
+        assert_eq!((p.quorum_acks().0, p.is_paused()), (at(0), true));
         assert!(!p.accept(at(9)) && p.accept(at(10)), "again is news");
-        assert_eq!(p.vouches().0, at(10));
-        p.has_forgotten = true;
-        p.deny();
+        assert_eq!(p.quorum_acks().0, at(10));
+        p.has_lost_log = true;
+        p.mark_suspect();
         assert!(p.accept(at(11)), "it may have what it says");
-        assert_eq!(p.vouches().0, at(0), "but it may have voted as well");
+        assert_eq!(p.quorum_acks().0, at(0), "but it may have voted as well");
     }
 
     #[test]

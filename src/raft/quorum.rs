@@ -1,23 +1,26 @@
-//! The arithmetic of quorums, for one majority and for two at once.
+//! Quorum arithmetic for simple and joint configurations.
 //!
-//! A joint configuration decides only what both of its majorities decide (paper, section 6).
-//! A majority of nobody agrees to everything: that is what makes the empty outgoing half of an
-//! ordinary configuration harmless, and why a caller never asks about a configuration without
-//! voters.
+//! A joint configuration decides only what the majorities of both its halves decide (paper, section
+//! 6). An empty set of voters agrees to everything. That makes the empty outgoing half of a simple
+//! configuration harmless, and it is why callers must not pass a configuration without voters.
 
 use crate::types::{ConfState, NodeId};
 
-/// How an election stands.
+/// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tally {
+    /// A quorum has granted its vote.
     Won,
+    /// Too many voters have rejected the candidate for it to reach a quorum.
     Lost,
+    /// The outcome depends on votes that have not arrived yet.
     Pending,
 }
 
-/// The largest value that a majority of `voters` has reached.
+/// Returns the largest value that a majority of `voters` has reached, or `u64::MAX` if there are no
+/// voters.
 pub fn majority_reached(voters: &[NodeId], value: impl Fn(NodeId) -> u64) -> u64 {
-    /// No cluster in practice has more voters; a larger one pays for an allocation.
+    /// Number of voters handled without allocating. Practical clusters have no more.
     const ON_STACK: usize = 9;
     if voters.is_empty() {
         return u64::MAX;
@@ -34,22 +37,22 @@ pub fn majority_reached(voters: &[NodeId], value: impl Fn(NodeId) -> u64) -> u64
         *slot = value(voter);
     }
     values.sort_unstable();
-    // Ascending: with n voters, n/2 + 1 of them stand at this place or right of it.
+    // In ascending order, n/2 + 1 of the n values are at or after this position.
     values[values.len() - (values.len() / 2 + 1)]
 }
 
-/// The largest value that a quorum of the configuration has reached: for match indexes what is
-/// committed, for acknowledged read contexts what is confirmed.
+/// Returns the largest value that a quorum of `conf` has reached. For match indexes this is the
+/// highest index that a quorum has stored, and for read contexts the newest confirmed round.
 pub fn reached(conf: &ConfState, value: impl Fn(NodeId) -> u64) -> u64 {
     majority_reached(&conf.voters, &value).min(majority_reached(&conf.voters_outgoing, &value))
 }
 
-/// Whether a quorum of the configuration satisfies `is`.
+/// Returns true if the voters that satisfy `is` form a quorum of `conf`.
 pub fn holds(conf: &ConfState, is: impl Fn(NodeId) -> bool) -> bool {
     reached(conf, |id| u64::from(is(id))) > 0
 }
 
-/// How one majority has voted; `None` is a vote not yet in.
+/// Counts the votes of one set of voters. `vote` returns `None` for a voter that has not replied.
 pub fn majority_tally(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) -> Tally {
     if voters.is_empty() {
         return Tally::Won;
@@ -72,7 +75,8 @@ pub fn majority_tally(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) 
     }
 }
 
-/// How the configuration has voted: lost as soon as one half is lost, won when both are won.
+/// Counts the votes of a configuration. The election is lost as soon as it is lost in one half, and
+/// won when it is won in both.
 pub fn tally(conf: &ConfState, vote: impl Fn(NodeId) -> Option<bool>) -> Tally {
     match (majority_tally(&conf.voters, &vote), majority_tally(&conf.voters_outgoing, &vote)) {
         (Tally::Lost, _) | (_, Tally::Lost) => Tally::Lost,
@@ -102,7 +106,7 @@ mod tests {
         assert_eq!(majority_reached(&ids(0..11), |id| id.0), 5);
     }
 
-    /// The definition, slowly: the largest candidate value that more than half have reached.
+    /// Reference implementation: the largest value that more than half of the voters have reached.
     fn slow_reached(voters: &[NodeId], values: &BTreeMap<NodeId, u64>) -> u64 {
         let mut best = None;
         for &candidate in voters.iter().filter_map(|id| values.get(id)).chain([&0]) {
@@ -117,7 +121,7 @@ mod tests {
         if voters.is_empty() { u64::MAX } else { best.expect("everyone has reached 0") }
     }
 
-    /// The definition, slowly: try every way in which the open votes could fall.
+    /// Reference implementation: tries every possible outcome of the missing votes.
     fn slow_tally(conf: &ConfState, votes: &BTreeMap<NodeId, bool>) -> Tally {
         let members = conf.members();
         let open: Vec<NodeId> =

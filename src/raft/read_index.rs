@@ -1,23 +1,26 @@
 //! Linearizable reads without a log entry (thesis 6.4).
 //!
-//! A leader that has committed in its own term knows every entry committed before it. What it
-//! cannot know by itself is whether it still leads. So it notes its commit index, asks a quorum
-//! by heartbeat, and once they have answered *in its term*, the noted index is a safe point.
+//! A leader that has committed an entry in its own term knows every entry that was committed
+//! before. It cannot know by itself whether it is still the leader. So it records its commit index
+//! and sends heartbeats. Once a quorum has replied *in its term*, the recorded index is a safe read
+//! index.
 //!
-//! One question serves every read that waits at that moment: a *round* has a context, a number
-//! that grows by one per round, and heartbeats carry the newest. An answer to context n answers
-//! every round up to n. Reads that arrive while a round is out wait for the next one: the round
-//! that is out may have been answered before they began.
+//! One *round* of heartbeats serves all the reads that are queued when it starts. Each round has a
+//! context, a number that grows by one per round, and heartbeats carry the newest context. A reply
+//! to context n confirms every round up to n. Reads that arrive while a round is in flight wait for
+//! the next round, because the replies to the current one may have been sent before those reads
+//! began.
 //!
-//! A follower that asks for a read has answered already: it said so after the read began, in the term
-//! that it was in. If that is the leader's, and the two are a quorum (of two or three voters they are),
-//! nobody has been elected after this leader before the read began, and its commit index is safe at
-//! once. The question may have been long on its way: what was committed meanwhile the read need not see.
+//! A follower's read-index request is itself a confirmation: it was sent after the read began, and
+//! carries the follower's term. If that is the leader's term, and the two nodes form a quorum (as
+//! they do with two or three voters), then no later leader was elected before the read began, and
+//! the leader can return its commit index immediately. It does not matter how long the request was
+//! in transit, because the read need not see what was committed meanwhile.
 
 use crate::types::{LogIndex, NodeId};
 use std::collections::VecDeque;
 
-/// One request: whose it is, and under which name it knows it.
+/// A read-index request: the node that made it, and that node's context for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Read {
     pub from: NodeId,
@@ -31,20 +34,21 @@ struct Round {
     reads: Vec<Read>,
 }
 
-/// The reads of one leadership.
+/// The pending reads of a leader in one term.
 #[derive(Debug, Default)]
 pub struct ReadQueue {
-    /// Asked for since the newest round began.
+    /// Reads that arrived after the newest round began.
     waiting: Vec<Read>,
-    /// Contexts ascend, and so do indexes.
+    /// The unconfirmed rounds, in ascending order of context and index.
     rounds: VecDeque<Round>,
     newest: u64,
-    /// Reads in `waiting` and `rounds`.
+    /// Total number of reads in `waiting` and `rounds`.
     len: usize,
 }
 
 impl ReadQueue {
-    /// An empty one whose rounds go on after `newest`: a late answer to an old one must not confirm them.
+    /// Returns an empty queue whose contexts continue after `newest`, so that a late reply to an
+    /// old round cannot confirm a new one.
     pub fn after(newest: u64) -> ReadQueue {
         ReadQueue { newest, ..ReadQueue::default() }
     }
@@ -55,19 +59,19 @@ impl ReadQueue {
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
-    pub fn is_round_out(&self) -> bool {
+    pub fn is_round_in_flight(&self) -> bool {
         !self.rounds.is_empty()
     }
     pub fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
-    /// The context of the newest round; what heartbeats carry, 0 before the first.
+    /// Returns the context of the newest round, or 0 before the first.
     pub fn newest(&self) -> u64 {
         self.newest
     }
-    /// What a heartbeat needs to carry: 0 when no round is out.
-    pub fn asking(&self) -> u64 {
-        if self.is_round_out() { self.newest } else { 0 }
+    /// Returns the context to put in a heartbeat, which is 0 if no round is in flight.
+    pub fn heartbeat_context(&self) -> u64 {
+        if self.is_round_in_flight() { self.newest } else { 0 }
     }
 
     pub fn add(&mut self, read: Read) {
@@ -75,7 +79,7 @@ impl ReadQueue {
         self.len += 1;
     }
 
-    /// Begins a round for everything that waits, at the leader's commit index.
+    /// Starts a round for all queued reads, with the leader's commit index as their read index.
     pub fn begin_round(&mut self, commit: LogIndex) {
         assert!(!self.waiting.is_empty(), "a round without reads");
         assert!(self.rounds.back().is_none_or(|r| r.index <= commit), "commit never decreases");
@@ -84,7 +88,7 @@ impl ReadQueue {
         self.rounds.push_back(Round { context: self.newest, index: commit, reads });
     }
 
-    /// A quorum has acknowledged `context`: every round up to it is answered.
+    /// Answers the reads of every round up to `context`, which a quorum has acknowledged.
     pub fn confirm(&mut self, context: u64, mut answer: impl FnMut(Read, LogIndex)) {
         while let Some(round) = self.rounds.front()
             && round.context <= context
@@ -97,16 +101,16 @@ impl ReadQueue {
         }
     }
 
-    /// The leadership ended: every read that was not answered.
+    /// Returns all unanswered reads, when the leadership ends.
     pub fn into_unanswered(self) -> impl Iterator<Item = Read> {
         self.rounds.into_iter().flat_map(|round| round.reads).chain(self.waiting)
     }
 }
 
-/// The reads a follower has forwarded and got no answer to.
+/// The reads that a follower has forwarded to the leader and that await a reply.
 #[derive(Debug, Default)]
 pub struct Forwarded {
-    /// (context, ticks it has waited), oldest first.
+    /// The context of each read and the ticks that it has waited, oldest first.
     reads: VecDeque<(u64, u32)>,
 }
 
@@ -117,18 +121,20 @@ impl Forwarded {
     pub fn add(&mut self, context: u64) {
         self.reads.push_back((context, 0));
     }
-    /// True when `context` was waited for; an answer counts once.
+    /// Removes the read with `context`. Returns false if it is not pending, as for a duplicate
+    /// reply.
     pub fn answer(&mut self, context: u64) -> bool {
         let at = self.reads.iter().position(|read| read.0 == context);
         at.is_some_and(|at| self.reads.remove(at).is_some())
     }
-    /// Question or answer may have been lost: after `patience` ticks a read is given up.
-    pub fn tick(&mut self, patience: u32, mut give_up: impl FnMut(u64)) {
+    /// Ages all reads by one tick, and drops those that have waited `timeout_ticks`, since the
+    /// request or its reply may have been lost.
+    pub fn tick(&mut self, timeout_ticks: u32, mut give_up: impl FnMut(u64)) {
         for read in &mut self.reads {
             read.1 += 1;
         }
         while let Some(&(context, waited)) = self.reads.front()
-            && waited >= patience
+            && waited >= timeout_ticks
         {
             self.reads.pop_front();
             give_up(context);
@@ -161,7 +167,7 @@ mod tests {
         assert_eq!(got, [(70, 5), (71, 5)]);
         queue.confirm(u64::MAX, |read, index| got.push((read.context, index.0)));
         assert_eq!(got[2..], [(72, 8)]);
-        assert_eq!(queue.asking(), 0);
+        assert_eq!(queue.heartbeat_context(), 0);
         assert_eq!(queue.into_unanswered().map(|r| r.context).collect::<Vec<_>>(), [73]);
     }
 

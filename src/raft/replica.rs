@@ -1,15 +1,15 @@
-//! One replica: what it is in every role (`Common`), what its present role adds, and the dispatcher
-//! that brings an input to it.
+//! One Raft replica: the state shared by all roles (`Common`), the state of the current role, and
+//! the dispatch of inputs.
 //!
-//! A step has three parts: the terms of messages (below), the role's handler, and the upkeep that
-//! every step ends with (`finish`): committed entries are handed out, a changed commit index is
-//! noted for the disk, a changed leader or role is told.
+//! A step has three parts. First, if the input is a message, its term is compared with the
+//! replica's. Then the role's handler runs. Finally `finish` emits newly committed entries, saves a
+//! changed commit index, and reports a change of leader or role.
 
 use super::candidate::{self, Candidate};
 use super::common::Common;
 use super::follower::{self, Follower};
 use super::gate::{self, Ahead};
-use super::leader::{Leader, Reign};
+use super::leader::{Leader, Leadership};
 use super::quorum::Tally;
 use super::read_index::Read;
 use super::{
@@ -21,13 +21,14 @@ use crate::types::{
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// See the module's documentation.
+/// One node's replica of a Raft group. It performs no I/O: the host passes an `Input` to `step` and
+/// carries out the resulting `Effects`.
 #[derive(Debug)]
 pub struct Replica {
     common: Common,
     state: State,
-    /// The soft state last told to the host.
-    told: (NodeId, Role, Term),
+    /// The leader, role and term last reported in `Effect::SoftState`.
+    reported_soft_state: (NodeId, Role, Term),
 }
 
 #[derive(Debug)]
@@ -38,8 +39,8 @@ enum State {
     Leader(Box<Leader>),
 }
 
-/// All that a quiet replica knows, save its `Config`. Its whole log is committed and applied, and if it leads,
-/// everybody has it.
+/// The compact form of a quiet replica that is evicted from memory, without its `Config`. The whole
+/// log is committed and applied, and if the replica is the leader, every member has all entries.
 #[derive(Debug)]
 pub struct Folded {
     hard: HardState,
@@ -48,10 +49,10 @@ pub struct Folded {
     voters: Arc<[NodeId]>,
     leader: NodeId,
     election_timeout: u32,
-    /// For the timeouts after that one.
+    /// Seed for the election timeouts that follow `election_timeout`.
     seed: u32,
-    /// Of a leader: its first entry, and the newest round of reads.
-    reign: (LogIndex, u64),
+    /// For a leader, the index of its term's first entry and the context of its newest read round.
+    leader_state: (LogIndex, u64),
 }
 
 impl State {
@@ -65,39 +66,41 @@ impl State {
     }
 }
 
-/// How a campaign begins.
+/// The reason for starting a campaign, which decides whether it begins with a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Campaign {
-    /// As configured: with a pre-vote or without.
+    /// An ordinary campaign, with a pre-vote if that is configured.
     Usual,
-    /// A pre-vote was won.
+    /// The real election after a successful pre-vote.
     AfterPreVote,
-    /// The leader hands over: no pre-vote, and others vote although they hear from the leader.
+    /// A leadership transfer. It skips the pre-vote, and peers vote even though they have recently
+    /// heard from the leader.
     Forced,
 }
 
-/// What tells a peer of our term and promises nothing.
-fn term_alone() -> MessageBody {
+/// Returns a reply that only informs a peer of our term, and acknowledges no entries.
+fn term_only_reply() -> MessageBody {
     MessageBody::AppendReply { index: LogIndex::ZERO, reject: None }
 }
 
 impl Replica {
-    /// A follower that knows no leader. Entries that `boot` says are committed and not applied
-    /// are handed out by the first step, whatever its input.
+    /// Creates a follower with no known leader. The first step, whatever its input, emits the
+    /// entries that `boot` shows to be committed but not applied.
     pub fn new(config: Config, boot: Boot) -> Replica {
         let common = Common::new(config, boot);
-        let told = (NodeId::NONE, Role::Follower, common.term());
-        Replica { common, state: State::Follower(Follower::default()), told }
+        let reported_soft_state = (NodeId::NONE, Role::Follower, common.term());
+        Replica { common, state: State::Follower(Follower::default()), reported_soft_state }
     }
 
+    /// Processes one input and adds the resulting effects to `fx`. Never blocks.
     pub fn step(&mut self, input: Input, fx: &mut Effects) {
         if self.common.is_older_copy
             && matches!(input, Input::Tick | Input::Message(_) | Input::Campaign)
         {
-            // Said until it is heard, or the host ends.
+            // Keep reporting the lost log to the leader, in case an earlier report did not arrive.
             return match input {
                 Input::Message(message) if message.from == self.common.leader => {
-                    follower::say_forgotten(&self.common, fx);
+                    follower::send_forgotten(&self.common, fx);
                 }
                 _ => {}
             };
@@ -160,15 +163,15 @@ impl Replica {
         }
         common.save(fx);
         let now = (common.leader, self.state.role(), common.term());
-        if now != self.told {
-            self.told = now;
+        if now != self.reported_soft_state {
+            self.reported_soft_state = now;
             let (leader, role, term) = now;
             fx.push(Effect::SoftState { leader, role, term });
         }
         self.check();
     }
 
-    /// What holds after every step.
+    /// Asserts the invariants that hold after every step.
     fn check(&self) {
         let common = &self.common;
         assert!(common.apply.applied() <= common.commit(), "applied what is not committed");
@@ -189,7 +192,7 @@ impl Replica {
         self.common.leap_wait = self.common.leap_wait.saturating_sub(1);
         match &mut self.state {
             State::Leader(leader) => {
-                if let Reign::Over(why) = leader.tick(&mut self.common, fx) {
+                if let Leadership::Ended(why) = leader.tick(&mut self.common, fx) {
                     self.step_down(why, fx);
                 }
             }
@@ -209,7 +212,7 @@ impl Replica {
         }
     }
 
-    // ---------------------------------------------------------------- messages and their terms
+    // ---- Messages and their terms ----
 
     fn on_message(&mut self, message: Message, fx: &mut Effects) {
         let me = self.common.id();
@@ -226,7 +229,7 @@ impl Replica {
         }
         let Message { term, body, .. } = message;
         match body {
-            // Requests on behalf of clients are served in any term.
+            // Forwarded client requests and commit notifications are handled in any term.
             MessageBody::Propose { data } => return self.on_forwarded_proposal(from, data, fx),
             MessageBody::ReadIndex { context } => {
                 return self.on_forwarded_read(from, term, context, fx);
@@ -235,23 +238,25 @@ impl Replica {
             _ => {}
         }
         if term < self.common.term() {
-            return self.answer_from_newer_term(from, &body, fx);
+            return self.on_stale_term(from, &body, fx);
         }
         if term > self.common.term() {
             match gate::ahead(self.common.term(), term) {
                 Ahead::Step => {}
-                // Said again, it is heard a little later.
+                // A leap that is dropped during `leap_wait` is accepted later, when the peer
+                // retries.
                 Ahead::Leap if self.common.leap_wait == 0 => {}
                 _ => return fx.push(Effect::Note(Note::TermLeap { from, term })),
             }
-            if !self.meet_newer_term(from, term, &body, fx) {
+            if !self.on_newer_term(from, term, &body, fx) {
                 return;
             }
         }
-        self.on_current(from, term, body, fx);
+        self.on_current_term(from, term, body, fx);
     }
 
-    /// Somebody knows this entry to be committed. A leader finds out by itself.
+    /// Advances the commit index to an entry that a peer knows to be committed, if our log has that
+    /// entry. A leader ignores this, since it determines the commit index itself.
     fn learn_commit(&mut self, index: LogIndex, term: Term) {
         let leads = matches!(self.state, State::Leader(_));
         if !leads && self.common.installing.is_none() && self.common.log.matches(index, term) {
@@ -259,10 +264,10 @@ impl Replica {
         }
     }
 
-    /// A message of a term that is over. Most are only late; but a leader or a candidate that
-    /// speaks so may have missed the new term and would perhaps never learn of it from our
-    /// silence. What is said promises nothing.
-    fn answer_from_newer_term(&mut self, from: NodeId, body: &MessageBody, fx: &mut Effects) {
+    /// Handles a message from an older term. Most are merely delayed, but a leader or candidate may
+    /// have missed the new term and might never learn of it unless we reply. The replies promise
+    /// nothing, so they do not wait for the disk.
+    fn on_stale_term(&mut self, from: NodeId, body: &MessageBody, fx: &mut Effects) {
         let common = &self.common;
         match body {
             MessageBody::Append { .. }
@@ -270,25 +275,27 @@ impl Replica {
             | MessageBody::Snapshot { .. }
                 if common.config.check_quorum || common.config.pre_vote =>
             {
-                common.send(from, term_alone(), fx);
+                common.send(from, term_only_reply(), fx);
             }
             MessageBody::PreVote { last_index, .. } => {
                 common.send(from, MessageBody::PreVoteReply { granted: false }, fx);
-                candidate::tell_commit(common, from, *last_index, fx);
+                candidate::send_commit(common, from, *last_index, fx);
             }
-            // The paper's figure 2: told of our term, the candidate's next one is above it. If we
-            // were silent and do not know it to be a voter yet, our term and its would grow side
-            // by side for as long as chance will. Not a "no": it may ask in our term yet.
+            // Paper, figure 2: once the candidate learns our term, it campaigns in a higher one. If
+            // we stayed silent, and do not yet know that it is a voter, both terms could keep
+            // growing side by side indefinitely. The reply is not a rejected vote, because the
+            // candidate may yet ask in our term.
             MessageBody::Vote { last_index, .. } => {
-                common.send(from, term_alone(), fx);
-                candidate::tell_commit(common, from, *last_index, fx);
+                common.send(from, term_only_reply(), fx);
+                candidate::send_commit(common, from, *last_index, fx);
             }
             _ => {}
         }
     }
 
-    /// A message of a term that is new here. False when it is to be ignored.
-    fn meet_newer_term(
+    /// Handles a message from a newer term, usually by becoming a follower in that term. Returns
+    /// false if the message must be ignored.
+    fn on_newer_term(
         &mut self,
         from: NodeId,
         term: Term,
@@ -302,7 +309,7 @@ impl Replica {
                 fx.push(Effect::Note(Note::VoteIgnored { from, term }));
                 return false;
             }
-            // "Would you in that term?" and "I would": nobody has entered it yet.
+            // Pre-vote requests and grants carry a term that no node has entered yet.
             MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true } => {
                 return true;
             }
@@ -320,8 +327,8 @@ impl Replica {
         true
     }
 
-    /// A message of our term, or a pre-vote's of a newer one.
-    fn on_current(&mut self, from: NodeId, term: Term, body: MessageBody, fx: &mut Effects) {
+    /// Handles a message from the current term, or a pre-vote request or grant for a newer term.
+    fn on_current_term(&mut self, from: NodeId, term: Term, body: MessageBody, fx: &mut Effects) {
         match body {
             MessageBody::PreVote { last_index, last_term } => {
                 candidate::on_pre_vote(&self.common, from, term, (last_index, last_term), fx);
@@ -334,23 +341,23 @@ impl Replica {
             }
             MessageBody::VoteReply { granted } => self.on_vote_reply(from, granted, fx),
             MessageBody::Append { prev_index, prev_term, commit, entries } => {
-                if self.follow(from, "Append", fx) {
+                if self.accept_leader(from, "Append", fx) {
                     let prev = (prev_index, prev_term);
                     follower::on_append(&mut self.common, from, prev, commit, entries, fx);
                 }
             }
             MessageBody::Heartbeat { commit, context } => {
-                if self.follow(from, "Heartbeat", fx) {
+                if self.accept_leader(from, "Heartbeat", fx) {
                     follower::on_heartbeat(&mut self.common, from, commit, context, fx);
                 }
             }
             MessageBody::Snapshot { meta } => {
-                if self.follow(from, "Snapshot", fx) {
+                if self.accept_leader(from, "Snapshot", fx) {
                     follower::on_snapshot(&mut self.common, from, meta, fx);
                 }
             }
             MessageBody::TimeoutNow => {
-                if self.follow(from, "TimeoutNow", fx) {
+                if self.accept_leader(from, "TimeoutNow", fx) {
                     fx.push(Effect::Note(Note::ToldToLead { by: from }));
                     self.campaign(Campaign::Forced, fx);
                 }
@@ -383,13 +390,14 @@ impl Replica {
             MessageBody::Propose { .. }
             | MessageBody::ReadIndex { .. }
             | MessageBody::Committed { .. } => {
-                unreachable!("requests and facts are served before")
+                unreachable!("handled before the term check")
             }
         }
     }
 
-    /// `from` speaks as the leader of our term. False when it cannot be: a term has one leader.
-    fn follow(&mut self, from: NodeId, name: &'static str, fx: &mut Effects) -> bool {
+    /// Accepts `from` as the leader of the current term and restarts the election timer. Returns
+    /// false if the term already has a different leader.
+    fn accept_leader(&mut self, from: NodeId, name: &'static str, fx: &mut Effects) -> bool {
         let common = &mut self.common;
         if common.leader == from {
             common.election_elapsed = 0;
@@ -405,25 +413,26 @@ impl Replica {
         }
     }
 
-    // ------------------------------------------------------------------------------ elections
+    // ---- Elections ----
 
     fn become_follower(&mut self, term: Term, leader: NodeId, fx: &mut Effects) {
-        // A newer term alone is no reason to be patient: only a leader is, or a vote given (paper
-        // 5.2). Else candidates that cannot win hold back the one that can, with every term anew.
+        // Only a message from a leader or a granted vote resets the election timer, not a newer
+        // term alone (paper 5.2). Otherwise candidates that cannot win would delay one that can,
+        // with each new term.
         let leads = matches!(self.state, State::Leader(_));
-        let waits_on = term > self.common.term() && leader.is_none() && !leads;
+        let keeps_timer = term > self.common.term() && leader.is_none() && !leads;
         if term > self.common.term() {
             self.common.set_term(term, fx);
         }
         assert_ne!(leader, self.common.id(), "following oneself");
-        self.leave_role(State::Follower(Follower::default()), leader, fx);
-        if !waits_on {
+        self.switch_role(State::Follower(Follower::default()), leader, fx);
+        if !keeps_timer {
             self.common.reset_election_timer();
         }
     }
 
-    /// Gives up what the role held, and enters `next` under `leader`.
-    fn leave_role(&mut self, next: State, leader: NodeId, fx: &mut Effects) {
+    /// Switches to the role `next` under `leader`, and drops the old role's pending reads.
+    fn switch_role(&mut self, next: State, leader: NodeId, fx: &mut Effects) {
         let me = self.common.id();
         self.common.leader = leader;
         self.common.campaign_wanted = false;
@@ -448,8 +457,8 @@ impl Replica {
         self.become_follower(term, NodeId::NONE, fx);
     }
 
-    /// Campaigns now, or once what stands in the way is applied: at boot that is about to happen.
-    /// A leader that speaks up meanwhile settles the matter.
+    /// Campaigns now, or as soon as the entries that block a campaign are applied, which is the
+    /// usual case at startup. A message from a leader cancels the pending campaign.
     fn campaign_soon(&mut self, fx: &mut Effects) {
         self.campaign(Campaign::Usual, fx);
         let common = &mut self.common;
@@ -459,7 +468,7 @@ impl Replica {
 
     fn hurry(&mut self, ticks: u32, fx: &mut Effects) {
         let common = &mut self.common;
-        // Who counts votes already would only begin again, in yet another term.
+        // A candidate would only restart its election in yet another term.
         let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
         if !waits || !common.leader.is_none() || !common.config.pre_vote {
         } else if ticks == 0 {
@@ -478,38 +487,38 @@ impl Replica {
             return fx.push(Effect::Note(Note::NoCampaign { why }));
         }
         if how == Campaign::Usual && self.common.config.pre_vote {
-            self.campaign_before_voting(fx);
+            self.start_pre_vote(fx);
         } else {
-            self.campaign_for_votes(how == Campaign::Forced, fx);
+            self.start_election(how == Campaign::Forced, fx);
         }
     }
 
-    fn campaign_before_voting(&mut self, fx: &mut Effects) {
+    fn start_pre_vote(&mut self, fx: &mut Effects) {
         fx.push(Effect::Note(Note::Campaign { term: self.common.term().next(), pre: true }));
         let mut candidate = Candidate::default();
         let tally = candidate.record(&self.common, self.common.id(), true);
-        self.leave_role(State::PreCandidate(candidate), NodeId::NONE, fx);
+        self.switch_role(State::PreCandidate(candidate), NodeId::NONE, fx);
         self.common.reset_election_timer();
-        candidate::ask_before(&self.common, fx);
+        candidate::request_pre_votes(&self.common, fx);
         if tally == Tally::Won {
             self.campaign(Campaign::AfterPreVote, fx);
         }
     }
 
-    fn campaign_for_votes(&mut self, forced: bool, fx: &mut Effects) {
+    fn start_election(&mut self, forced: bool, fx: &mut Effects) {
         let term = self.common.term().next();
         fx.push(Effect::Note(Note::Campaign { term, pre: false }));
-        self.leave_role(State::Candidate(Candidate::default()), NodeId::NONE, fx);
+        self.switch_role(State::Candidate(Candidate::default()), NodeId::NONE, fx);
         self.common.set_term(term, fx);
         self.common.vote_for(self.common.id(), fx);
         self.common.reset_election_timer();
-        candidate::ask(&self.common, forced, fx);
+        candidate::request_votes(&self.common, forced, fx);
     }
 
     fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool, fx: &mut Effects) {
         let own = self.common.term();
         let State::PreCandidate(candidate) = &mut self.state else { return };
-        // A promise is of the term asked about, a refusal of the one we are both in.
+        // A grant carries the term that we asked about, and a rejection carries our current term.
         if granted != (term == own.next()) {
             return;
         }
@@ -546,7 +555,7 @@ impl Replica {
         self.state = State::Leader(Box::new(leader));
     }
 
-    // ------------------------------------------------------------------- what the host asks for
+    // ---- Requests from the host ----
 
     fn propose(&mut self, data: Vec<Bytes>, fx: &mut Effects) {
         match &mut self.state {
@@ -558,14 +567,16 @@ impl Replica {
         }
     }
 
-    /// A follower's clients propose. If this node does not lead any more its leader may still be
-    /// asked; each such hop needs a newer term, so proposals cannot go round in circles.
+    /// Handles proposals forwarded by a follower. If this node is no longer the leader, it forwards
+    /// them to its own leader. Each such hop needs a newer term, so proposals cannot circulate
+    /// forever.
     fn on_forwarded_proposal(&mut self, from: NodeId, data: Vec<Bytes>, fx: &mut Effects) {
         let served = match &mut self.state {
             State::Leader(leader) => {
                 let mut mine = Effects::new();
                 leader.propose(&mut self.common, data, &mut mine);
-                // Nobody here waits for what is refused, but the host can retry it when the load has passed.
+                // No local client waits for these proposals. Pass on only those dropped for
+                // overload, which the host can retry once the load has passed.
                 let mut refused = false;
                 for effect in mine.drain() {
                     match effect {
@@ -640,7 +651,7 @@ impl Replica {
         }
     }
 
-    // ------------------------------------------------------------------ what the host has done
+    // ---- Completions reported by the host ----
 
     fn on_persisted(&mut self, term: Term, index: LogIndex, fx: &mut Effects) {
         if self.common.log.persist(term, index)
@@ -653,7 +664,7 @@ impl Replica {
     fn on_applied(&mut self, index: LogIndex, fx: &mut Effects) {
         assert!(
             self.common.log.first_conf_change().is_none_or(|first| index < first),
-            "entry {index} is applied, but no verdict came on the configuration change before it"
+            "entry {index} is applied, but an earlier configuration change got no ConfApplied"
         );
         self.advance_applied(index, fx);
     }
@@ -671,7 +682,7 @@ impl Replica {
 
     fn on_conf_applied(&mut self, index: LogIndex, change: Option<ConfChange>, fx: &mut Effects) {
         if index <= self.common.apply.applied() {
-            // Overtaken by a snapshot, which brought the configuration with it.
+            // A snapshot has superseded this entry, and brought its own configuration.
             return;
         }
         self.common.log.conf_change_decided(index);
@@ -680,7 +691,7 @@ impl Replica {
                 self.common.conf = conf;
                 fx.push(Effect::Conf(self.common.conf.clone()));
                 if let State::Leader(leader) = &mut self.state
-                    && let Reign::Over(why) = leader.on_conf(&mut self.common, fx)
+                    && let Leadership::Ended(why) = leader.on_conf(&mut self.common, fx)
                 {
                     self.step_down(why, fx);
                 }
@@ -702,14 +713,15 @@ impl Replica {
         }
     }
 
-    // ---------------------------------------------------------------------------- for the host
+    // ---- Accessors for the host ----
 
-    /// Whether it leads, and is the only voter.
+    /// Returns true if this replica is the leader and the only voter.
     pub fn leads_alone(&self) -> bool {
         let conf = &self.common.conf;
         self.role() == Role::Leader && conf.voters == [self.common.id()] && !conf.is_joint()
     }
 
+    /// Returns the replica's current state, including the followers' progress if it is the leader.
     pub fn status(&self) -> Status {
         let common = &self.common;
         let (transferee, progress) = match &self.state {
@@ -734,55 +746,66 @@ impl Replica {
         }
     }
 
+    /// Returns the ID of this replica's node.
     pub fn id(&self) -> NodeId {
         self.common.id()
     }
+    /// Returns the current term.
     pub fn term(&self) -> Term {
         self.common.term()
     }
+    /// Returns the current role.
     pub fn role(&self) -> Role {
         self.state.role()
     }
+    /// Returns the current leader, or `NodeId::NONE` if unknown.
     pub fn leader(&self) -> NodeId {
         self.common.leader
     }
-    /// The first entry of its own leadership, if it leads: what comes before was decided under
-    /// others.
+    /// Returns the index of the first entry of this leader's term, or `None` if this replica is not
+    /// the leader. Earlier entries were appended in earlier terms.
     pub fn leads_from(&self) -> Option<LogIndex> {
         match &self.state {
             State::Leader(leader) => Some(leader.first),
             _ => None,
         }
     }
-    /// Whether it leads, and takes no proposals because another is about to.
+    /// Returns true if this replica is a leader that is transferring leadership, and so rejects
+    /// proposals.
     pub fn hands_over(&self) -> bool {
         matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
     }
+    /// Returns the index of the last entry known to be committed.
     pub fn commit(&self) -> LogIndex {
         self.common.commit()
     }
+    /// Returns the index of the last entry that the state machine has applied.
     pub fn applied(&self) -> LogIndex {
         self.common.apply.applied()
     }
+    /// Returns the index of the last entry in the log.
     pub fn last(&self) -> LogIndex {
         self.common.log.last()
     }
-    /// The last trimmed entry.
+    /// Returns the index and term of the last trimmed entry.
     pub fn log_start(&self) -> (LogIndex, Term) {
         self.common.log.start()
     }
-    /// The term of an entry of the log, or of its start; `None` outside.
+    /// Returns the term of the entry at `index`, which may be the last trimmed entry, or `None` if
+    /// the index is outside the log.
     pub fn log_term(&self, index: LogIndex) -> Option<Term> {
         self.common.log.term(index)
     }
 
-    /// Ticks since a follower has heard its leader; `None` without one.
+    /// Returns the ticks since this follower last heard from its leader, or `None` if no leader is
+    /// known.
     pub fn leader_silent_ticks(&self) -> Option<u32> {
         (!self.common.leader.is_none()).then_some(self.common.election_elapsed)
     }
 
-    /// Whether nothing is under way, here or to those members that are present. The host may then stop the
-    /// ticks, and must send `Input::Wake` before it ticks again.
+    /// Returns true if no work is in progress, either locally or toward the members for which
+    /// `is_present` holds. The host may then stop ticking the replica, and must send `Input::Wake`
+    /// before the next tick.
     pub fn is_quiet(&self, is_present: impl Fn(NodeId) -> bool) -> bool {
         let common = &self.common;
         let idle = common.apply.is_idle()
@@ -797,7 +820,11 @@ impl Replica {
         }
     }
 
-    /// `None` while there is more to know. No tick may come before the next `Input::Wake`.
+    /// Returns the compact form of this replica for eviction, or `None` if the replica has state
+    /// that this form cannot hold. The host must send `Input::Wake` before the next tick.
+    ///
+    /// `voters` is the voter list of the previously evicted replica, which is shared if it is equal
+    /// and replaced otherwise.
     pub fn fold(&self, voters: &mut Arc<[NodeId]>) -> Option<Folded> {
         let common = &self.common;
         let is_plain = self.is_quiet(|_| true)
@@ -805,9 +832,9 @@ impl Replica {
             && common.conf.has_only_voters()
             && !common.campaign_wanted
             && !common.is_older_copy;
-        let reign = match &self.state {
+        let leader_state = match &self.state {
             _ if !is_plain => return None,
-            State::Leader(leader) => leader.fold()?,
+            State::Leader(leader) => leader.evicted_state()?,
             _ => Default::default(),
         };
         Some(Folded {
@@ -818,26 +845,29 @@ impl Replica {
             leader: common.leader,
             election_timeout: common.election_timeout,
             seed: common.config.seed as u32,
-            reign,
+            leader_state,
         })
     }
 
+    /// Rebuilds an evicted replica from its compact form. `config.seed` is ignored.
     pub fn unfold(config: Config, folded: &Folded) -> Replica {
-        let &Folded { hard, start, leader, election_timeout, seed, reign, .. } = folded;
+        let &Folded { hard, start, leader, election_timeout, seed, leader_state, .. } = folded;
         let (conf, terms) = (ConfState::of_voters(folded.voters.to_vec()), folded.terms.to_vec());
         let (applied, last) = (hard.commit, hard.commit);
         let boot = Boot { hard, conf, applied, start, last, terms, tail: Vec::new() };
-        // Each term has timeouts of its own, however often it is folded.
+        // Mix the term into the seed, so that a replica that is evicted repeatedly still draws
+        // different timeouts in each term.
         let mut common =
             Common::new(Config { seed: hard.term.0 << 32 | u64::from(seed), ..config }, boot);
         (common.leader, common.election_timeout) = (leader, election_timeout);
         let state = match leader == common.id() {
-            true => State::Leader(Box::new(Leader::unfold(&common, reign))),
+            true => State::Leader(Box::new(Leader::from_evicted_state(&common, leader_state))),
             false => State::Follower(Follower::default()),
         };
-        Replica { told: (leader, state.role(), hard.term), common, state }
+        Replica { reported_soft_state: (leader, state.role(), hard.term), common, state }
     }
 
+    /// Returns the current term, vote and commit index, which may not be durable yet.
     pub fn hard_state(&self) -> HardState {
         HardState {
             term: self.common.term(),

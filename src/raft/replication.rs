@@ -1,5 +1,5 @@
-//! How a leader brings its log to the others: one function that sends what a member's progress
-//! allows, and one handler per kind of answer.
+//! Log replication on the leader: `replicate` sends what a follower's progress allows, and there is
+//! one handler for each kind of reply.
 
 use super::common::Common;
 use super::leader::{Empty, Leader};
@@ -16,8 +16,8 @@ impl Leader {
         }
     }
 
-    /// Sends `peer` every entry its mode and its window allow, or asks for what is needed first:
-    /// old entries from the WAL, a snapshot when they are trimmed.
+    /// Sends `peer` all the entries that its mode and window allow. If the entries are not in
+    /// memory, requests them from the WAL, or requests a snapshot if they are trimmed.
     pub(super) fn replicate(
         peer: &mut Progress,
         id: NodeId,
@@ -30,7 +30,7 @@ impl Leader {
                 return;
             }
             if peer.next <= common.log.start().0 {
-                // Pinning a state for a member that does not answer would be waste.
+                // Do not pin a snapshot for a member that is not responding.
                 if peer.active {
                     fx.push(Effect::Note(Note::SnapshotNeeded { peer: id, next: peer.next }));
                     peer.wait_for_snapshot();
@@ -57,12 +57,12 @@ impl Leader {
             };
             let was_empty = entries.is_empty();
             let usable_commit = common.commit().min(from.prev());
-            let is_news = empty == Empty::ForCommit && usable_commit > peer.sent_commit;
-            if was_empty && is_news && peer.mode == Mode::Replicate {
-                // An append would be answered, and say nothing new.
+            let has_newer_commit = empty == Empty::ForCommit && usable_commit > peer.sent_commit;
+            if was_empty && has_newer_commit && peer.mode == Mode::Replicate {
+                // Send only the commit index. An empty append would cause a useless reply.
                 peer.sent_commit = usable_commit;
-                common.tell_commit(id, usable_commit, fx);
-            } else if !was_empty || is_news || empty == Empty::Always {
+                common.send_commit(id, usable_commit, fx);
+            } else if !was_empty || has_newer_commit || empty == Empty::Always {
                 Leader::send_append(peer, id, common, entries, fx);
             }
             if was_empty {
@@ -72,7 +72,7 @@ impl Leader {
         }
     }
 
-    /// One append after `peer.next`.
+    /// Sends one append message with `entries`, which start at `peer.next`.
     fn send_append(
         peer: &mut Progress,
         id: NodeId,
@@ -106,7 +106,7 @@ impl Leader {
         match reject {
             None => self.on_accepted(common, from, index, fx),
             Some(hint) => {
-                let (agree, _) = common.log.agree_before(hint.index, hint.term);
+                let (agree, _) = common.log.find_conflict_by_term(hint.index, hint.term);
                 let acked = peer.matched;
                 if !peer.refuse(index, agree) {
                     return;
@@ -115,23 +115,24 @@ impl Leader {
                     fx.push(Effect::Note(Note::Probing { peer: from, next: peer.next }));
                     return Leader::replicate(peer, from, common, Empty::Always, fx);
                 }
-                peer.deny();
+                peer.mark_suspect();
             }
         }
     }
 
-    /// The disk of `from` was put back from an older copy. Its host ends it; while it does not, this
-    /// leadership counts on it no more and sends it heartbeats alone.
+    /// Handles a follower's report that its disk was restored from an older copy. The follower's
+    /// host will stop it. Until then, this leader excludes it from quorums.
     pub fn on_forgotten(&mut self, from: NodeId, last: LogIndex, fx: &mut Effects) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        if !peer.has_forgotten {
-            peer.has_forgotten = true;
-            peer.deny();
+        if !peer.has_lost_log {
+            peer.has_lost_log = true;
+            peer.mark_suspect();
             fx.push(Effect::Note(Note::LogLost { peer: from, acked: peer.matched, last }));
         }
     }
 
-    /// `from` has persisted our log up to `index`, or said so once more.
+    /// Handles an acknowledgement, possibly a duplicate, that `from` has persisted our log up to
+    /// `index`.
     fn on_accepted(
         &mut self,
         common: &mut Common,
@@ -140,25 +141,25 @@ impl Leader {
         fx: &mut Effects,
     ) {
         let peer = self.peers.get_mut(&from).expect("looked up by the caller");
-        let news = peer.accept(index);
+        let advanced = peer.accept(index);
         let streams = match &peer.mode {
             Mode::Replicate => false,
-            // The probe found the place, even if it was no news.
+            // The probe found the matching entry, even if the match index did not advance.
             Mode::Probe { .. } => peer.matched == index,
-            // It has what the log can continue from, by the snapshot or without it.
-            Mode::Snapshot(_) => news && peer.matched >= common.log.start().0,
+            // The follower can continue from our log, whether or not it used the snapshot.
+            Mode::Snapshot(_) => advanced && peer.matched >= common.log.start().0,
         };
         if streams {
             peer.replicate();
             fx.push(Effect::Note(Note::Replicating { peer: from, next: peer.next }));
         }
-        if news {
+        if advanced {
             self.on_match(common, fx);
         }
         if let Some(peer) = self.peers.get_mut(&from) {
             Leader::replicate(peer, from, common, Empty::ForCommit, fx);
         }
-        self.hand_over_if_ready(common, from, fx);
+        self.send_timeout_now_if_ready(common, from, fx);
     }
 
     pub fn on_heartbeat_reply(
@@ -181,8 +182,8 @@ impl Leader {
         if let Mode::Probe { paused } = &mut peer.mode {
             *paused = false;
         }
-        // Something is missing there. If there is nothing to send, or no room for it, an empty
-        // append still finds out whether what was sent got lost.
+        // The follower may be missing entries. If there is nothing to send, or the window is full,
+        // an empty append still detects whether earlier appends were lost.
         if peer.matched < common.log.last() || peer.mode != Mode::Replicate {
             Leader::replicate(peer, from, common, Empty::Always, fx);
         }
@@ -192,7 +193,7 @@ impl Leader {
         }
     }
 
-    /// Entries for `id` came back from the WAL.
+    /// Sends follower `id` the entries that were read from the WAL for it.
     pub fn on_entries_read(
         &mut self,
         common: &Common,
@@ -202,15 +203,16 @@ impl Leader {
         fx: &mut Effects,
     ) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        if peer.reading.take_if(|asked| *asked == from).is_none() {
+        if peer.reading.take_if(|requested| *requested == from).is_none() {
             return;
         }
         if entries.is_empty() {
-            // Trimmed meanwhile, or unreadable: the next heartbeat's answer asks again.
+            // The entries were trimmed meanwhile or are unreadable. The next heartbeat reply
+            // retries.
             return;
         }
-        // It may have been refused or have moved on since.
-        if peer.next == from && !peer.is_paused() && common.log.is_part(from, &entries) {
+        // The follower's progress may have changed while the read was in flight.
+        if peer.next == from && !peer.is_paused() && common.log.contains_entries(from, &entries) {
             Leader::send_append(peer, id, common, entries, fx);
         }
         Leader::replicate(peer, id, common, Empty::Never, fx);
@@ -239,10 +241,12 @@ impl Leader {
         }
     }
 
-    /// Once per election timeout. The offer of a snapshot, or the answer, may have been lost:
-    /// it is repeated to a member that is alive (one that is busy installing ignores it). One
-    /// that is silent gives its pinned state back and is probed when it returns.
-    pub(super) fn upkeep_snapshots(&mut self, common: &Common, fx: &mut Effects) {
+    /// Maintains pending snapshots, once per election timeout.
+    ///
+    /// The offer is repeated to an active follower, because it or its reply may have been lost. A
+    /// follower that is already installing ignores it. For a silent follower the snapshot is
+    /// released, and the follower is probed when it returns.
+    pub(super) fn maintain_snapshots(&mut self, common: &Common, fx: &mut Effects) {
         for (&id, peer) in &mut self.peers {
             match &peer.mode {
                 Mode::Snapshot(Some(meta)) if peer.active => {
@@ -257,8 +261,9 @@ impl Leader {
         }
     }
 
-    /// How far the log may be trimmed: a member that is being brought up by a snapshot will
-    /// continue from its point, and would otherwise need the next one at once.
+    /// Returns the highest index up to which the log may be trimmed. A follower that is installing
+    /// a snapshot continues from the snapshot's index, and would need another snapshot if the
+    /// following entries were gone.
     pub fn trim_bound(&self) -> LogIndex {
         let points = self.peers.values().filter_map(|peer| match &peer.mode {
             Mode::Snapshot(Some(meta)) => Some(meta.index),
@@ -267,7 +272,8 @@ impl Leader {
         points.min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// A message to `id` was lost: what was streamed after it may be, too.
+    /// Falls back to probing `id` after a message to it was lost, since later appends may be lost
+    /// too.
     pub fn on_unreachable(&mut self, id: NodeId, fx: &mut Effects) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if peer.mode == Mode::Replicate {

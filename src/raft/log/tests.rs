@@ -1,4 +1,4 @@
-//! The log against a plain vector, and its edges by hand.
+//! Tests of edge cases in `Log`, and a property test against a plain vector.
 
 use super::*;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ pub fn entry(index: u64, term: u64) -> Entry {
     }
 }
 
-/// A log that starts at index 0 and has these terms.
+/// Returns a log whose entries, from index 1 on, have the given terms.
 pub fn log_of(terms: &[u64]) -> Log {
     let mut log = Log::new((at(0), Term(0)), at(0), &[], Vec::new(), 1 << 20);
     log.append(terms.iter().zip(1..).map(|(t, i)| entry(i, *t)).collect());
@@ -30,7 +30,7 @@ fn slice(prev: (u64, u64), entries: &[(u64, u64)]) -> Result<LogSlice, &'static 
 }
 
 #[test]
-fn the_gate() {
+fn slices_are_validated() {
     assert!(slice((0, 0), &[(1, 1), (2, 1), (3, 9)]).is_ok());
     assert!(slice((5, 2), &[]).is_ok());
     assert!(slice((5, 0), &[]).is_err());
@@ -90,8 +90,8 @@ fn a_whole_term_is_skipped_per_refusal() {
         let mut prev = at(10);
         let mut refused = 0;
         while !follower.matches(prev, leader.term(prev).unwrap()) {
-            let hint = follower.agree_before(prev, leader.term(prev).unwrap());
-            prev = leader.agree_before(hint.0, hint.1).0.min(prev.prev());
+            let hint = follower.find_conflict_by_term(prev, leader.term(prev).unwrap());
+            prev = leader.find_conflict_by_term(hint.0, hint.1).0.min(prev.prev());
             refused += 1;
         }
         rounds.push((prev.0, refused));
@@ -103,7 +103,7 @@ fn a_whole_term_is_skipped_per_refusal() {
 fn an_old_report_does_not_count_for_what_replaced_and_came_back() {
     let mut log = log_of(&[1, 1, 1, 1]);
     assert!(log.persist(Term(1), at(4)));
-    // A: 5, 6 of term 2.
+    // Write A: entries 5 and 6 of term 2.
     log.append(vec![entry(5, 2), entry(6, 2)]);
     let put = |log: &mut Log, e: Entry| {
         let prev = (e.index.prev(), log.term(e.index.prev()).unwrap());
@@ -112,7 +112,7 @@ fn an_old_report_does_not_count_for_what_replaced_and_came_back() {
         assert!(cut.is_some());
         log.append(entries);
     };
-    // B: 6 of term 3. C: 6 of term 2 again.
+    // Write B: entry 6 of term 3. Write C: entry 6 of term 2 again.
     put(&mut log, entry(6, 3));
     put(&mut log, entry(6, 2));
     log.check();
@@ -164,7 +164,8 @@ fn configuration_changes_are_remembered() {
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// Cut back by up to so many entries, then append so many of the next term.
+    /// The maximum number of entries to truncate, the number to append, and whether the new entries
+    /// have a newer term.
     Replace(u64, u64, bool),
     Persist,
     Trim(u64),
@@ -181,7 +182,8 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 proptest! {
-    /// Terms, bounds and durability against a vector of terms and a disk that writes in order.
+    /// Compares terms, bounds and durability with a model: a vector of terms and a disk that writes
+    /// in order.
     #[test]
     fn behaves_like_a_vector(ops in proptest::collection::vec(op(), 1..60)) {
         let mut log = Log::new((at(0), Term(0)), at(0), &[], Vec::new(), 300);
@@ -196,7 +198,7 @@ proptest! {
                     term = if newer { term + 1 } else { term.max(model[keep]) };
                     let last = model[keep];
                     if cut > 0 && keep < model.len() - 1 && !newer && model[keep + 1] == term {
-                        continue; // the same entries again: nothing to replace
+                        continue; // These entries are already in the log.
                     }
                     let entries: Vec<_> =
                         (1..=add).map(|i| entry(keep as u64 + i, term)).collect();
@@ -231,7 +233,7 @@ proptest! {
             for i in log.start().0.0..=log.last().0 {
                 prop_assert_eq!(log.term(at(i)), Some(Term(model[i as usize])));
             }
-            // What counts as durable is on the disk, and no outstanding write takes it away.
+            // Entries that count as durable are on disk, and no outstanding write removes them.
             let mut worst = disk.clone();
             let through = log.persisted().0 as usize;
             prop_assert_eq!(&worst[..=through], &model[..=through]);

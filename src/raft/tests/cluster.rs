@@ -1,5 +1,6 @@
-//! Replicas with disks, stores and a network of plain queues. Nothing moves by itself: a driver
-//! says which message arrives, which write reaches the disk, which entry is applied.
+//! A test cluster of replicas with simulated disks, stores and network queues. Nothing happens by
+//! itself: the test decides which message arrives, which write becomes durable and which entry is
+//! applied.
 
 use super::safety::Safety;
 use crate::raft::{
@@ -15,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 pub const GROUP: GroupId = GroupId(1);
 
-/// A configuration change as text: `+3 ~4 -1 joint auto`.
+/// Encodes a configuration change as text, such as `+3 ~4 -1 joint auto`.
 pub fn encode_change(change: &ConfChange) -> Bytes {
     let mut words: Vec<String> = change
         .changes
@@ -50,7 +51,7 @@ pub fn decode_change(text: &str) -> ConfChange {
     change
 }
 
-/// What a state machine holds: everything it has applied.
+/// A state machine that records every entry it has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Store {
     pub index: LogIndex,
@@ -59,7 +60,7 @@ pub struct Store {
     pub applied: Vec<Bytes>,
 }
 
-/// What survives a crash.
+/// The state of a node that survives a crash.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     pub hard: HardState,
@@ -69,10 +70,10 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A founder's disk: every log begins after index 1 of term 1, where the first configuration
-    /// stands. Whoever joins later starts with nothing and so needs a snapshot, which tells it
-    /// who the first members were.
-    pub fn founder(conf: ConfState) -> Disk {
+    /// Returns the disk of an initial member. Its log begins after index 1 of term 1, which stands
+    /// for the initial configuration. A member that joins later starts empty, so it needs a
+    /// snapshot, from which it learns the initial members.
+    pub fn initial_member(conf: ConfState) -> Disk {
         let (index, term) = (LogIndex(1), Term(1));
         Disk {
             hard: HardState { term, vote: NodeId::NONE, commit: index },
@@ -94,7 +95,7 @@ impl Disk {
         self.log.get(at as usize).map(|entry| entry.term)
     }
 
-    /// Whether the entry, or what it did, cannot be lost any more here.
+    /// Returns true if the entry is durable on this disk, in the log or in the store.
     fn holds(&self, index: LogIndex, term: Term) -> bool {
         index <= self.start.0 || index <= self.store.index || self.term(index) == Some(term)
     }
@@ -122,7 +123,7 @@ impl Disk {
     }
 
     fn boot(&mut self, tail_max: usize) -> Boot {
-        // A snapshot was installed and the record that says so was lost.
+        // A snapshot was installed, but its `LogStart` record was lost.
         if self.term(self.store.index) != Some(self.store.term) {
             self.start = (self.store.index, self.store.term);
             self.log.clear();
@@ -145,7 +146,7 @@ impl Disk {
     }
 }
 
-/// What one step wants durable, and what waits for it.
+/// The WAL records of one step, and the messages that wait until they are durable.
 #[derive(Debug, Default)]
 struct Write {
     records: Vec<Effect>,
@@ -177,7 +178,7 @@ impl Node {
     }
 }
 
-/// What a driver wants to know of a step; everything else the cluster does by itself.
+/// An event recorded for the test to inspect.
 #[derive(Debug)]
 pub enum Seen {
     Effect(Effect),
@@ -188,13 +189,13 @@ pub enum Seen {
 pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
     pub net: VecDeque<Message>,
-    /// Pinned states, by (leader, follower).
+    /// Pinned snapshots, keyed by leader and follower.
     pub pinned: BTreeMap<(NodeId, NodeId), (SnapshotMeta, Store)>,
     pub safety: Safety,
-    /// What happened since the driver last looked, in order.
+    /// The events since the test last drained this list, in order.
     pub seen: Vec<(NodeId, Seen)>,
     pub notes: BTreeMap<&'static str, u64>,
-    /// Keep `seen` (scripts do, the random driver does not).
+    /// Whether to record events in `seen`. The scripts need them, and the random tests do not.
     pub watch: bool,
 }
 
@@ -227,8 +228,8 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("a known node")
     }
 
-    /// Loses everything that is not on disk. The first `kept` writes made it there, though nobody
-    /// heard of it.
+    /// Crashes a node, which loses everything that is not on disk. The first `kept` outstanding
+    /// writes reach the disk, but are never reported.
     pub fn crash(&mut self, id: NodeId, kept: usize) {
         let node = self.node_mut(id);
         node.replica = None;
@@ -259,7 +260,7 @@ impl Cluster {
         let (commit, role) = (replica.commit(), replica.role());
         let (term, last_term) = (replica.term(), replica.log_term(replica.last()));
         if let Input::ReadIndex { context } = &input {
-            self.safety.read_asked(*context);
+            self.safety.read_requested(*context);
         }
         replica.step(input, &mut fx);
         assert!(replica.term() >= term && replica.commit() >= commit);
@@ -272,7 +273,8 @@ impl Cluster {
         }
         if replica.role() == Role::Leader && role != Role::Leader {
             let start = replica.log_start().0;
-            // Its own first entry is after everything committed, so the log is as elected.
+            // The new leader's first entry comes after all committed entries, so it does not affect
+            // this check.
             self.safety.elected(id, replica.term(), start, |index| replica.log_term(index));
         }
         let moved = replica.role() == Role::Leader && replica.commit() > commit;
@@ -284,8 +286,8 @@ impl Cluster {
             }
             match effect {
                 Effect::Append(entries) => {
-                    // A replaced suffix ends where the effect begins; the term before it is
-                    // whatever the log says there now, for the entry before has not changed.
+                    // The entry before the appended ones is unchanged even if they replace a
+                    // suffix, so its term can be read from the current log.
                     let prev = entries[0].index.prev();
                     before = replica.log_term(prev).or(before);
                     self.safety.appended(before.expect("a term before"), &entries);
@@ -334,7 +336,8 @@ impl Cluster {
         }
     }
 
-    /// What a leader calls committed is on the disks of a quorum, whatever they said.
+    /// Asserts that the leader's committed entry is really on the disks of a quorum, regardless of
+    /// what the followers replied.
     fn check_quorum_durability(&self, id: NodeId) {
         let replica = self.node(id).replica();
         let index = replica.commit();
@@ -348,8 +351,8 @@ impl Cluster {
         );
     }
 
-    /// The oldest `count` writes reach the disk in one batch. The host reports each append, or
-    /// only the newest one of the batch, as it likes.
+    /// Makes the oldest `count` writes durable in one batch. Reports every append if `report_each`
+    /// is set, and otherwise only the newest, as a host may do either.
     pub fn persist(&mut self, id: NodeId, count: usize, report_each: bool) {
         let node = self.node_mut(id);
         let count = count.min(node.writes.len());
@@ -383,7 +386,7 @@ impl Cluster {
         }
     }
 
-    /// The state machine runs up to `count` entries.
+    /// Applies up to `count` entries to the node's state machine.
     pub fn apply(&mut self, id: NodeId, count: usize) {
         for _ in 0..count {
             let node = self.node_mut(id);
@@ -413,20 +416,21 @@ impl Cluster {
         }
     }
 
-    /// The oldest outstanding read of the WAL is answered with at most `count` entries.
+    /// Answers the oldest outstanding WAL read with at most `count` entries.
     pub fn read_log(&mut self, id: NodeId, count: usize) {
         let node = self.node_mut(id);
         let Some((purpose, from, to)) = node.log_reads.pop_front() else { return };
         let mut entries = Vec::new();
         if from > node.disk.start.0 {
-            // The range may have been truncated since, in part or all of it.
+            // Part or all of the range may have been truncated since the request.
             let range = node.disk.log.iter().filter(|e| from <= e.index && e.index <= to);
             entries.extend(range.take(count.max(1)).cloned());
         }
         self.step(id, Input::EntriesRead { purpose, from, entries });
     }
 
-    /// A checkpoint: what is applied and durable in the log moves to the store.
+    /// Writes the applied state to the store, if its entries are durable in the log. Returns true
+    /// if it did.
     pub fn checkpoint(&mut self, id: NodeId) -> bool {
         let node = self.node_mut(id);
         let due = node.state.index > node.disk.store.index
@@ -438,7 +442,8 @@ impl Cluster {
         due
     }
 
-    /// Pins the state of `id` for the member that was promised it first.
+    /// Answers the oldest snapshot request of node `id`, by pinning a snapshot if `works` is set
+    /// and with a failure otherwise.
     pub fn pin(&mut self, id: NodeId, works: bool) {
         let node = self.node_mut(id);
         let Some(to) = node.snapshots_wanted.pop_front() else { return };
@@ -451,7 +456,8 @@ impl Cluster {
         self.step(id, Input::SnapshotReady { to, meta });
     }
 
-    /// Fetches and installs the snapshot the node waits for.
+    /// Fetches and installs the snapshot that the node is waiting for, or fails to if `works` is
+    /// false.
     pub fn install(&mut self, id: NodeId, works: bool) {
         let Some((from, meta)) = self.node_mut(id).install.take() else { return };
         let pinned = self.pinned.get(&(from, id)).filter(|pinned| pinned.0 == meta);

@@ -1,5 +1,5 @@
-//! Rubbish: whatever peers say, in whatever role it finds us, nothing panics, and what no peer
-//! may change stays: the term never falls, what is committed stays committed, one vote per term.
+//! Feeds random messages to one replica in every role. It must never panic, its term must never
+//! decrease, committed entries must stay, and it must vote at most once per term.
 
 use super::cluster::{GROUP, encode_change};
 use crate::raft::log::tests::entry;
@@ -18,7 +18,7 @@ struct Fuzz {
     rng: Prng,
     replica: Replica,
     disk: BTreeMap<LogIndex, Entry>,
-    /// What the host owes an answer to.
+    /// This queue and the following ones hold effects that the host has yet to answer.
     persisting: VecDeque<(Term, LogIndex)>,
     held: VecDeque<Message>,
     applying: VecDeque<Entry>,
@@ -64,7 +64,7 @@ impl Fuzz {
         }
     }
 
-    /// A number that may well be the one that matters, or an edge of its range.
+    /// Returns a number that is usually near `center`, and sometimes an extreme value.
     fn near(&mut self, center: u64) -> u64 {
         match self.rng.below(20) {
             0 => 0,
@@ -76,7 +76,8 @@ impl Fuzz {
         }
     }
 
-    /// Mostly no newer than the replica's, or terms would race ahead and only strangers speak.
+    /// Returns a term that is rarely newer than the replica's. Otherwise the replica would keep
+    /// changing terms and never handle messages from an established leader.
     fn term(&mut self) -> Term {
         let own = self.replica.term().0;
         Term(match self.rng.below(30) {
@@ -156,7 +157,8 @@ impl Fuzz {
                 MessageBody::AppendReply { index, reject: flag.then_some(hint) }
             }
             13 => {
-                // One after the end proves that the disk has forgotten, and ends it all.
+                // A commit index past the end of the log disables the replica permanently, so keep
+                // that rare.
                 let last = if self.rng.chance(1, 500) { index } else { self.replica.last() };
                 MessageBody::Heartbeat { commit: index.min(last), context: number }
             }
@@ -183,7 +185,7 @@ impl Fuzz {
         })
     }
 
-    /// What a correct host may do next.
+    /// Returns a random input that a correct host could send next.
     fn host(&mut self) -> Option<Input> {
         Some(match self.rng.below(16) {
             0..=2 => Input::Tick,
@@ -292,7 +294,7 @@ impl Fuzz {
 }
 
 #[test]
-fn rubbish_does_no_harm() {
+fn random_messages_do_no_harm() {
     let mut leaders = 0;
     for seed in 0..400 {
         let mut fuzz = Fuzz::new(seed);
@@ -310,7 +312,8 @@ fn rubbish_does_no_harm() {
     assert!(leaders > 100, "rubbish reached a leader in {leaders} runs only");
 }
 
-/// The gate of an append: what it lets through, any log of the right shape can merge.
+/// Any slice that `LogSlice::valid` accepts can be merged into a log that matches its previous
+/// entry.
 #[test]
 fn a_checked_slice_always_merges() {
     let mut rng = Prng::new(7);

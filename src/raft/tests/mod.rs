@@ -1,5 +1,6 @@
-//! Whole replicas against each other: stories (`scripts`), chance (`random`), rubbish (`fuzz`).
-//! All three drive the same small cluster, whose disks and network do only what they are told.
+//! Tests of whole replicas: scripted scenarios (`scripts`), random histories (`random`) and
+//! arbitrary messages (`fuzz`). The first two drive `cluster`, whose disks and network act only on
+//! the test's command.
 
 mod cluster;
 mod fuzz;

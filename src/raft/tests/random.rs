@@ -1,6 +1,6 @@
-//! Chance: clusters under loss, repetition, reordering, crashes that forget what was not synced,
-//! snapshots, trims and changes of membership. `safety` judges every step; at the end the faults
-//! stop, and the cluster must come to agree.
+//! Random histories with lost, duplicated and reordered messages, crashes that lose unsynced
+//! writes, snapshots, trims and membership changes. `safety` checks every step. At the end the
+//! faults stop, and the cluster must converge.
 
 use super::cluster::{Cluster, Disk, GROUP, decode_change, encode_change};
 use crate::raft::{Bounds, Config, Input, Role};
@@ -9,7 +9,7 @@ use crate::types::{ConfState, NodeId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The most nodes a history knows, members or not.
+/// Number of nodes in a history, including those that are not members.
 const NODES: u64 = 5;
 
 struct Run {
@@ -17,11 +17,11 @@ struct Run {
     rng: Prng,
     proposals: u64,
     contexts: u64,
-    /// Nodes that cannot hear or speak.
+    /// Nodes that are partitioned from all others.
     cut: Vec<NodeId>,
-    /// Somebody always campaigns: many short leaderships.
-    restless: bool,
-    /// Nodes that are stopped for good.
+    /// Whether nodes campaign often, which produces many short leaderships.
+    campaigns_often: bool,
+    /// Nodes that are stopped permanently.
     gone: Vec<NodeId>,
 }
 
@@ -33,7 +33,7 @@ impl Run {
         let pre_vote = rng.chance(3, 4);
         let check_quorum = rng.chance(3, 4);
         let small = rng.chance(1, 2);
-        let restless = rng.chance(1, 3);
+        let campaigns_often = rng.chance(1, 3);
         let mut cluster = Cluster::default();
         for id in 1..=NODES {
             let mut config = Config::new(NodeId(id), GROUP, rng.next_u64(), encode_change);
@@ -52,28 +52,28 @@ impl Run {
                     ..Bounds::default()
                 };
             }
-            let founder = || Disk::founder(conf.clone());
-            cluster.add(config, if id <= voters { founder() } else { Disk::default() });
+            let initial_member = || Disk::initial_member(conf.clone());
+            cluster.add(config, if id <= voters { initial_member() } else { Disk::default() });
             if rng.chance(1, 2) {
                 cluster.node_mut(NodeId(id)).tail_max = 2;
             }
         }
-        Run { cluster, rng, proposals: 0, contexts: 0, cut: Vec::new(), restless, gone: Vec::new() }
+        Run { cluster, rng, proposals: 0, contexts: 0, cut: Vec::new(), campaigns_often, gone: Vec::new() }
     }
 
-    fn someone(&mut self) -> NodeId {
+    fn random_node(&mut self) -> NodeId {
         NodeId(self.rng.between(1, NODES))
     }
 
-    /// Proposals and the like go to a leader more often than not.
-    fn someone_who_leads(&mut self) -> NodeId {
+    /// Picks a random node, usually a leader, as the target of a request.
+    fn likely_leader(&mut self) -> NodeId {
         let leads = |id: &NodeId| {
             let node = self.cluster.node(*id);
             node.is_up() && node.replica().role() == Role::Leader
         };
         let leaders: Vec<NodeId> = (1..=NODES).map(NodeId).filter(leads).collect();
         if leaders.is_empty() || self.rng.chance(1, 5) {
-            return self.someone();
+            return self.random_node();
         }
         leaders[self.rng.below(leaders.len() as u64) as usize]
     }
@@ -82,7 +82,7 @@ impl Run {
         if self.cluster.net.is_empty() {
             return;
         }
-        // Mostly in order, sometimes any.
+        // Deliver mostly in order, and sometimes a random message.
         let at = match self.rng.chance(1, 4) {
             true => self.rng.below(self.cluster.net.len() as u64) as usize,
             false => 0,
@@ -101,7 +101,7 @@ impl Run {
     }
 
     fn fault_or_request(&mut self) {
-        let id = self.someone();
+        let id = self.random_node();
         if !self.cluster.node(id).is_up() {
             if self.rng.chance(1, 3) {
                 self.cluster.restart(id);
@@ -122,14 +122,14 @@ impl Run {
                 }
             }
             21..=24 => {
-                let to = self.someone();
-                let from = self.someone_who_leads();
+                let to = self.random_node();
+                let from = self.likely_leader();
                 if self.cluster.node(from).is_up() {
                     self.cluster.step(from, Input::Transfer(to));
                 }
             }
             25..=27 => {
-                let peer = self.someone();
+                let peer = self.random_node();
                 self.cluster.step(id, Input::Unreachable(peer));
             }
             28 => {
@@ -138,8 +138,8 @@ impl Run {
                 self.cluster.step(id, input);
             }
             29..=40 => {
-                // Often at one that leads no more, and does not know.
-                let id = if self.rng.chance(1, 2) { self.someone_who_leads() } else { id };
+                // Often read at a deposed leader that has not noticed yet.
+                let id = if self.rng.chance(1, 2) { self.likely_leader() } else { id };
                 if self.cluster.node(id).is_up() {
                     self.contexts += 1;
                     self.cluster.step(id, Input::ReadIndex { context: self.contexts });
@@ -151,7 +151,7 @@ impl Run {
     }
 
     fn propose(&mut self) {
-        let to = self.someone_who_leads();
+        let to = self.likely_leader();
         if self.cluster.node(to).is_up() {
             let count = self.rng.between(1, 3);
             let data = (0..count)
@@ -165,14 +165,14 @@ impl Run {
     }
 
     fn change_membership(&mut self) {
-        let to = self.someone_who_leads();
+        let to = self.likely_leader();
         if !self.cluster.node(to).is_up() {
             return;
         }
         let mut words = Vec::new();
         for _ in 0..self.rng.between(0, 3) {
             let sign = ["+", "+", "~", "-"][self.rng.below(4) as usize];
-            words.push(format!("{sign}{}", self.someone()));
+            words.push(format!("{sign}{}", self.random_node()));
         }
         if self.rng.chance(1, 2) {
             words.push("auto".to_string());
@@ -182,7 +182,7 @@ impl Run {
     }
 
     fn chaos(&mut self) {
-        let id = self.someone();
+        let id = self.random_node();
         let choice = self.rng.below(100);
         if choice < 40 {
             return self.deliver_some();
@@ -193,7 +193,7 @@ impl Run {
         if !self.cluster.node(id).is_up() {
             return;
         }
-        if self.restless && self.rng.chance(1, 60) {
+        if self.campaigns_often && self.rng.chance(1, 60) {
             self.cluster.step(id, Input::Campaign);
         }
         match choice {
@@ -222,8 +222,8 @@ impl Run {
         }
     }
 
-    /// No more faults: everything arrives, everything is written, time passes.
-    fn calm_round(&mut self) {
+    /// Runs one fault-free round: every node ticks, all messages arrive and all writes complete.
+    fn fault_free_round(&mut self) {
         let alive = |id: &NodeId| !self.gone.contains(id);
         let alive: Vec<NodeId> = (1..=NODES).map(NodeId).filter(alive).collect();
         for &id in &alive {
@@ -246,7 +246,7 @@ impl Run {
         }
     }
 
-    /// Whether every member of the leader's configuration has applied everything.
+    /// Returns true if every member of the leader's configuration has applied all entries.
     fn agrees(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let leader = self.cluster.node(leader).replica();
@@ -270,30 +270,30 @@ fn run(seed: u64, steps: u64, notes: &mut BTreeMap<&'static str, u64>) {
     run.cut.clear();
     let mut rounds = 0;
     while rounds == 0 || !run.agrees() {
-        run.calm_round();
+        run.fault_free_round();
         rounds += 1;
-        assert!(rounds < 300, "no agreement after {rounds} calm rounds:{}", run.picture());
+        assert!(rounds < 300, "no agreement after {rounds} fault-free rounds:{}", run.describe());
     }
-    // Who was removed and never learned of it may campaign for ever; its host has stopped it.
+    // A node that never learned of its removal may campaign forever, so stop it as its host would.
     let members = run.members();
     run.gone = (1..=NODES).map(NodeId).filter(|id| !members.contains(id)).collect();
     for id in run.gone.clone() {
         run.cluster.crash(id, 0);
     }
-    // Long enough for a hand-over to be over, and for a forwarded read to be given up.
+    // Wait until any leadership transfer has ended and any forwarded read has timed out.
     for _ in 0..12 {
-        run.calm_round();
+        run.fault_free_round();
     }
-    assert!(run.is_quiet(), "it takes no proposal to become quiet:{}", run.picture());
-    // A calm cluster takes a proposal, and then has nothing more to do.
+    assert!(run.is_quiet(), "it takes no proposal to become quiet:{}", run.describe());
+    // Without faults, the cluster commits a proposal and then becomes quiet.
     let before = run.cluster.safety.newest_commit();
     run.propose_to_leader();
     for _ in 0..3 {
-        run.calm_round();
+        run.fault_free_round();
     }
-    assert!(run.agrees(), "a calm cluster disagrees:{}", run.picture());
-    assert!(run.cluster.safety.newest_commit() > before, "a calm cluster takes a proposal");
-    assert!(run.is_quiet(), "a calm cluster is quiet");
+    assert!(run.agrees(), "a fault-free cluster disagrees:{}", run.describe());
+    assert!(run.cluster.safety.newest_commit() > before, "a fault-free cluster takes a proposal");
+    assert!(run.is_quiet(), "a fault-free cluster is quiet");
     for (name, count) in &run.cluster.notes {
         *notes.entry(name).or_default() += count;
     }
@@ -310,7 +310,7 @@ impl Run {
         self.members().iter().all(|id| self.cluster.node(*id).replica().is_quiet(|_| true))
     }
 
-    fn picture(&self) -> String {
+    fn describe(&self) -> String {
         let up = self.cluster.nodes.values().filter(|node| node.is_up());
         up.map(|node| format!("\n{:?}", node.replica().status())).collect()
     }
@@ -327,7 +327,7 @@ impl Run {
     }
 }
 
-/// Names the seed that failed: `QUORATE_RAFT_SEED=<seed>` runs that one alone.
+/// Runs one seed and prints it on failure. `QUORATE_RAFT_SEED=<seed>` reruns only that seed.
 fn run_named(seed: u64, steps: u64, notes: &mut BTreeMap<&'static str, u64>) {
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed, steps, notes)));
     if let Err(panic) = result {
@@ -343,11 +343,11 @@ fn histories_are_safe_and_end_well() {
     if let Some(seed) = number("QUORATE_RAFT_SEED") {
         return run_named(seed, 3000, &mut notes);
     }
-    // In the last one a leader never gets to send the news of its last commit.
+    // Seed 4761 covers a leader that never gets to announce its last commit index.
     for seed in (0..number("QUORATE_RAFT_RUNS").unwrap_or(600)).chain([4761]) {
         run_named(seed, 3000, &mut notes);
     }
-    // The histories reached what they are meant to reach.
+    // Check that the histories covered the events that they are meant to exercise.
     for name in [
         "AppendRefused",
         "AutoLeave",

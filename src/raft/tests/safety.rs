@@ -1,4 +1,4 @@
-//! What must hold in every history, checked as it unfolds (paper, figure 3).
+//! Raft's safety properties (paper, figure 3), checked at every step of a history.
 
 use crate::types::{Entry, LogIndex, NodeId, Term};
 use bytes::Bytes;
@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Safety {
     leaders: BTreeMap<Term, NodeId>,
-    /// Every vote that left its voter.
+    /// Every vote that was sent, keyed by term and voter.
     votes: BTreeMap<(Term, NodeId), NodeId>,
-    /// Every entry that was ever in a log: what it holds, and the term of the one before it.
+    /// For every entry that was ever in a log, the term of the preceding entry and the entry's
+    /// data.
     entries: BTreeMap<(LogIndex, Term), (Term, Bytes)>,
-    /// Every entry that anyone ever knew to be committed.
+    /// Every entry that any node has known to be committed.
     pub committed: BTreeMap<LogIndex, Term>,
-    /// Every read asked for, and the newest commit anyone knew of at that moment.
+    /// For every pending read, the highest commit index of any node when the read began.
     reads: BTreeMap<u64, LogIndex>,
 }
 
@@ -22,7 +23,7 @@ impl Safety {
         self.committed.last_key_value().map_or(LogIndex::ZERO, |(index, _)| *index)
     }
 
-    /// Election safety, and leader completeness: who is elected has every committed entry.
+    /// Checks election safety, and leader completeness: a new leader has every committed entry.
     pub fn elected(
         &mut self,
         id: NodeId,
@@ -37,14 +38,14 @@ impl Safety {
         }
     }
 
-    /// One vote per voter and term, whatever the voter has forgotten in between.
+    /// Checks that a voter votes once per term, even across crashes.
     pub fn voted(&mut self, voter: NodeId, term: Term, candidate: NodeId) {
         let first = *self.votes.entry((term, voter)).or_insert(candidate);
         assert_eq!(first, candidate, "{voter} votes twice in term {term}");
     }
 
-    /// Log matching, by induction: an entry with the same index and term is the same, and so is
-    /// its predecessor.
+    /// Checks log matching by induction: entries with the same index and term are equal, and so are
+    /// their predecessors.
     pub fn appended(&mut self, before: Term, entries: &[Entry]) {
         let mut before = before;
         for entry in entries {
@@ -56,13 +57,13 @@ impl Safety {
         }
     }
 
-    /// Commit never changes its mind.
+    /// Checks that all nodes commit the same entry at an index.
     pub fn committed(&mut self, id: NodeId, index: LogIndex, term: Term) {
         let first = *self.committed.entry(index).or_insert(term);
         assert_eq!(first, term, "node {id} commits another entry at {index}");
     }
 
-    /// State machine safety.
+    /// Checks state machine safety: a node applies only the committed entry at each index.
     pub fn applied(&mut self, id: NodeId, entry: &Entry) {
         let term = self.committed.get(&entry.index);
         assert_eq!(term, Some(&entry.term), "node {id} applies what is not committed");
@@ -70,12 +71,12 @@ impl Safety {
         assert_eq!(known, &entry.data, "node {id} applies something else at {}", entry.index);
     }
 
-    pub fn read_asked(&mut self, context: u64) {
+    pub fn read_requested(&mut self, context: u64) {
         let newest = self.newest_commit();
         assert!(self.reads.insert(context, newest).is_none(), "context {context} is used twice");
     }
 
-    /// A read sees every write that was acknowledged before it began.
+    /// Checks that a read sees every write that was committed before the read began.
     pub fn read_ready(&mut self, context: u64, index: LogIndex) {
         let floor = self.reads.remove(&context).expect("answered once");
         assert!(index >= floor, "read {context} at {index} misses writes up to {floor}");

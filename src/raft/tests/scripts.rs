@@ -1,26 +1,28 @@
-//! Stories: `src/raft/scripts/*.txt` are dialogues of commands and what they bring about.
+//! Runs the scenarios in `src/raft/scripts/*.txt`, which consist of commands and their expected
+//! output.
 //!
-//! A line that begins with `>` is a command, the lines under it are what is expected, `#` begins
-//! a comment. With `QUORATE_UPDATE_SCRIPTS=1` the expectations are rewritten from what happened.
+//! A line that begins with `>` is a command, and the lines below it are the expected output. `#`
+//! begins a comment. With `QUORATE_UPDATE_SCRIPTS=1`, the expected output is rewritten from the
+//! actual output.
 //!
 //! ```text
-//! > new 3 learners=3 prevote=off quorum=off   a cluster; further options are bounds
-//! > add 4                                     a node that nobody knows yet
-//! > boot 2 term=3 log=1,1,3                   another disk for 2: terms of entries 2, 3, ...
+//! > new 3 learners=3 prevote=off quorum=off   create a cluster; other options set limits
+//! > add 4                                     start a node that is not yet a member
+//! > boot 2 term=3 log=1,1,3                   replace the disk of 2: terms of entries 2, 3, ...
 //! > tick 1 10 | campaign 1 | propose 1 a b | change 1 +4 | read 1 77 | transfer 1 2
 //! > hurry 1 2 | unreachable 1 2 | wake 1 | trim 1 5 | checkpoint 1
-//! > deliver                                   messages, until none is left
-//! > deliver 3 1>2                             at most three, on one link only
-//! > cut 1-2 | isolate 1 | heal                links that lose what is sent
-//! > lose 1>2                                  what is on its way there is lost
-//! > disk 1 hold | persist 1 1 | disk 1 go     writes wait; one is done; no more waiting
-//! > applies 1 hold | applies 1 go             so does the state machine
+//! > deliver                                   deliver messages until none is left
+//! > deliver 3 1>2                             deliver at most three, on one link only
+//! > cut 1-2 | isolate 1 | heal                break or restore links
+//! > lose 1>2                                  drop the messages in flight on a link
+//! > disk 1 hold | persist 1 1 | disk 1 go     pause writes; complete one; resume
+//! > applies 1 hold | applies 1 go             pause or resume the state machine
 //! > crash 1 | restart 1
 //! > snapshots hold | snapshots go | snapshots fail
-//! > status | log 1                            one line per node; one node's log
+//! > status | log 1                            print one line per node; print one node's log
 //! > show all | show less | show none          with disk writes and heartbeats; without; nothing
 //! ```
-#![allow(clippy::disallowed_methods, reason = "stories are files of the source tree")]
+#![allow(clippy::disallowed_methods, reason = "the scripts are files in the source tree")]
 
 use super::cluster::{Cluster, Disk, GROUP, Seen, decode_change, encode_change};
 use crate::raft::{Config, Effect, Input, PeerState, ReadFor, Role};
@@ -77,7 +79,7 @@ impl Script {
         }
     }
 
-    fn say(&mut self, line: impl AsRef<str>) {
+    fn print_line(&mut self, line: impl AsRef<str>) {
         writeln!(self.out, "{}", line.as_ref()).expect("a string takes everything");
     }
 
@@ -190,7 +192,7 @@ impl Script {
             }
             other => panic!("no command is called {other}"),
         }
-        self.tell();
+        self.print_events();
     }
 
     fn new_cluster(&mut self, args: &[&str]) {
@@ -215,13 +217,14 @@ impl Script {
         let voters = (1..=count).map(NodeId).filter(|id| !learners.contains(id)).collect();
         let conf = ConfState { learners, ..ConfState::of_voters(voters) };
         for id in (1..=count).map(NodeId) {
-            self.cluster.add(self.config(id), Disk::founder(conf.clone()));
+            self.cluster.add(self.config(id), Disk::initial_member(conf.clone()));
         }
     }
 
-    /// The node's log as if it had been through the terms named; entry i of term t holds `i/t`.
+    /// Restarts a node with a new disk whose entries have the given terms. Entry i of term t holds
+    /// `i/t`.
     fn boot(&mut self, of: NodeId, args: &[&str]) {
-        let mut disk = Disk::founder(self.cluster.node(of).disk.store.conf.clone());
+        let mut disk = Disk::initial_member(self.cluster.node(of).disk.store.conf.clone());
         for option in args {
             match option.split_once('=').expect("key=value") {
                 ("log", terms) => {
@@ -248,7 +251,7 @@ impl Script {
         self.settle();
     }
 
-    /// Disks, stores and state machines do what they are not told to hold.
+    /// Runs all disks, snapshots and state machines that are not paused, until they are idle.
     fn settle(&mut self) {
         loop {
             let before = self.cluster.seen.len();
@@ -288,11 +291,11 @@ impl Script {
             let link = (message.from, message.to);
             let up = self.cluster.nodes.get(&message.to).is_some_and(|node| node.is_up());
             let lost = self.cut.contains(&link) || !up;
-            self.tell();
-            if self.show == Show::All || self.show == Show::Less && is_telling(&message.body) {
+            self.print_events();
+            if self.show == Show::All || self.show == Show::Less && is_significant(&message.body) {
                 let lost = if lost { "  (lost)" } else { "" };
                 let line = format!("{}>{} {}{lost}", link.0, link.1, describe(&message));
-                self.say(line);
+                self.print_line(line);
             }
             if !lost {
                 self.cluster.deliver(message);
@@ -301,16 +304,16 @@ impl Script {
         }
     }
 
-    /// Prints what has been seen since the last time.
-    fn tell(&mut self) {
+    /// Prints the events recorded since the last call.
+    fn print_events(&mut self) {
         for (id, seen) in std::mem::take(&mut self.cluster.seen) {
-            if let Some(line) = self.tell_one(&seen) {
-                self.say(format!("    {id}: {line}"));
+            if let Some(line) = self.format_event(&seen) {
+                self.print_line(format!("    {id}: {line}"));
             }
         }
     }
 
-    fn tell_one(&self, seen: &Seen) -> Option<String> {
+    fn format_event(&self, seen: &Seen) -> Option<String> {
         let all = self.show == Show::All;
         if self.show == Show::None {
             return None;
@@ -359,7 +362,7 @@ impl Script {
         for id in self.ids() {
             let node = self.cluster.node(id);
             let Some(replica) = &node.replica else {
-                self.say(format!("{id} down"));
+                self.print_line(format!("{id} down"));
                 continue;
             };
             let s = replica.status();
@@ -382,7 +385,7 @@ impl Script {
                 let (id, matched, next) = (peer.id, peer.matched, peer.next);
                 write!(line, " [{id} {state} {matched}<{next}]").expect("a string");
             }
-            self.say(line);
+            self.print_line(line);
         }
     }
 
@@ -392,11 +395,11 @@ impl Script {
         let terms: Vec<String> = (start + 1..=last)
             .map(|index| format!("{index}/{}", replica.log_term(LogIndex(index)).expect("in it")))
             .collect();
-        self.say(format!("{of} [{}]", terms.join(" ")));
+        self.print_line(format!("{of} [{}]", terms.join(" ")));
     }
 }
 
-fn is_telling(body: &MessageBody) -> bool {
+fn is_significant(body: &MessageBody) -> bool {
     !matches!(
         body,
         MessageBody::Heartbeat { context: 0, .. } | MessageBody::HeartbeatReply { context: 0 }
@@ -471,42 +474,42 @@ fn describe(message: &Message) -> String {
     format!("{}{term} {body}", message.body.name()).trim_end().to_string()
 }
 
-fn play(text: &str) -> String {
+fn run_script(text: &str) -> String {
     let mut script = Script::new();
     for line in text.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            script.say(line);
+            script.print_line(line);
             script.command(command);
         } else if line.is_empty() || line.starts_with('#') {
-            script.say(line);
+            script.print_line(line);
         }
     }
     script.out
 }
 
 #[test]
-fn stories() {
+fn scripts_produce_their_expected_output() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/raft/scripts");
     let update = std::env::var_os("QUORATE_UPDATE_SCRIPTS").is_some();
     let mut paths: Vec<_> = std::fs::read_dir(folder)
-        .expect("the folder of stories")
+        .expect("the scripts directory")
         .map(|item| item.expect("an item of the folder").path())
         .filter(|path| path.extension().is_some_and(|ext| ext == "txt"))
         .collect();
     paths.sort();
-    assert!(paths.len() >= 12, "stories are missing");
+    assert!(paths.len() >= 12, "scripts are missing");
     for path in paths {
-        let expected = std::fs::read_to_string(&path).expect("a story");
+        let expected = std::fs::read_to_string(&path).expect("a readable script");
         let name = path.display();
         eprintln!("playing {name}");
-        let told = play(&expected);
+        let actual = run_script(&expected);
         if update {
-            std::fs::write(&path, told).expect("writing the story down");
-        } else if told != expected {
-            for (at, (told, expected)) in told.lines().zip(expected.lines()).enumerate() {
-                assert_eq!(told, expected, "{name}:{}", at + 1);
+            std::fs::write(&path, actual).expect("a writable script");
+        } else if actual != expected {
+            for (at, (actual, expected)) in actual.lines().zip(expected.lines()).enumerate() {
+                assert_eq!(actual, expected, "{name}:{}", at + 1);
             }
-            panic!("{name} ends differently:\n{told}");
+            panic!("{name} ends differently:\n{actual}");
         }
     }
 }
