@@ -1,11 +1,12 @@
-//! A batch: what is written by one call and made durable by one sync, whole or not at all.
+//! Encoding and validation of batches. A batch is written with one call and made durable with one
+//! sync, and it is recovered either in full or not at all.
 //!
-//! A head opens it (recognisable at any 8-byte boundary, which is how recovery finds batches
-//! after damage), records follow, a commit record closes it.
+//! A batch consists of a head, records and a commit record. The head can be recognized at any
+//! 8-byte boundary, which lets recovery find batches after damaged data.
 
 use super::index::Slot;
 use super::record::{
-    Kind, Logged, RECORD_HEAD_BYTES, RUN_FIXED_BYTES, RUN_ROW_BYTES, RawRecord, checksum,
+    Kind, DecodedRecord, RECORD_HEAD_BYTES, RUN_FIXED_BYTES, RUN_ROW_BYTES, RawRecord, checksum,
     put_run_table, record_head, u32_at, u64_at,
 };
 use crate::types::{Entry, GroupId};
@@ -15,37 +16,38 @@ use crc32fast::Hasher;
 pub(super) const HEAD_MAGIC: u32 = 0x4843_5442; // "BTCH"
 pub(super) const HEAD_BYTES: usize = 24;
 pub(super) const COMMIT_BYTES: usize = RECORD_HEAD_BYTES + 4;
-/// Batches begin at multiples of this.
+/// Alignment of batches in a segment, in bytes.
 pub(super) const ALIGN: usize = 8;
-/// What a batch costs besides its records, padding included.
+/// Maximum size of a batch's head, commit record and padding.
 pub(super) const FRAME_BYTES_MAX: usize = HEAD_BYTES + COMMIT_BYTES + ALIGN - 1;
-/// A batch with one seal in it: every segment keeps room for one.
+/// Size of a batch that holds only a seal. Every segment reserves space for one.
 pub(super) const SEAL_BATCH_BYTES: u64 =
     (HEAD_BYTES + RECORD_HEAD_BYTES + 8 + COMMIT_BYTES).next_multiple_of(ALIGN) as u64;
-/// Entry data from this size on is handed to the file system from where it lies; smaller ones are
-/// copied once into the batch's buffer, which is cheaper than one more buffer in the call.
+/// Entry data of at least this size is passed to the vectored write without copying. Smaller data
+/// is copied into the batch's buffer, which is cheaper than an extra I/O vector.
 const GATHER_BYTES: usize = 16 << 10;
 
-/// What the checksums in a batch start from: its place on top of the segment's seed.
+/// Returns the seed for the checksums of the batch at offset `at`.
 pub(super) fn batch_seed(segment_seed: u32, at: usize) -> u32 {
     checksum(segment_seed, &[&(at as u64).to_le_bytes()])
 }
 
-/// Gathers one batch's bytes. It knows the place they will have, so that it can tell where each
-/// entry will lie.
+/// Encodes one batch. It knows the batch's offset in the segment, so it can return the location of
+/// each entry.
 pub(super) struct BatchWriter {
     sequence: u64,
     at: u64,
     number: u64,
     seed: u32,
-    /// Everything but the gathered entry data. The head is filled in at the end.
+    /// The encoded batch, except for the data in `gathered`. The head is filled in by `finish`.
     buffer: Vec<u8>,
-    /// Entry data that goes out from where it lies: (position in `buffer` before which, data).
+    /// Entry data that is written without copying, each with the position in `buffer` at which it
+    /// belongs.
     gathered: Vec<(usize, Bytes)>,
     gathered_bytes: usize,
-    /// Over the checksums of all records so far.
+    /// Running checksum over the checksums of all records so far.
     sum: Hasher,
-    /// Where the entries of the newest run lie.
+    /// The locations of the entries of the most recent run.
     slots: Vec<Slot>,
 }
 
@@ -97,8 +99,8 @@ impl BatchWriter {
         self.buffer.extend_from_slice(payload);
     }
 
-    /// One record for `run`, whose entries follow each other and share one term. Returns where
-    /// they will lie.
+    /// Adds one record for `run`, whose entries must be consecutive and have the same term. Returns
+    /// their locations.
     pub fn put_run(&mut self, kind: Kind, group: GroupId, run: &[Entry]) -> &[Slot] {
         assert!(run.windows(2).all(|w| w[0].index.next() == w[1].index), "a run with a gap");
         assert!(run.windows(2).all(|w| w[0].term == w[1].term), "a run of two terms");
@@ -129,7 +131,7 @@ impl BatchWriter {
         &self.slots
     }
 
-    /// Closes the batch.
+    /// Adds the commit record and the padding, and fills in the head.
     pub fn finish(mut self) -> SealedBatch {
         assert!(!self.is_empty(), "a batch without records");
         let sum = self.sum.clone().finalize();
@@ -151,7 +153,7 @@ fn head(seed: u32, number: u64, bytes: u64) -> [u8; HEAD_BYTES] {
     head
 }
 
-/// Of a batch's first 24 bytes.
+/// Returns the checksum of a batch's 24-byte head, excluding the checksum field.
 pub(super) fn head_checksum(seed: u32, head: &[u8]) -> u32 {
     checksum(seed, &[&head[0..4], &head[8..24]])
 }
@@ -164,7 +166,7 @@ pub(super) struct SealedBatch {
 }
 
 impl SealedBatch {
-    /// The batch's bytes in order, for one write call.
+    /// Returns the batch's buffers in order, for one vectored write.
     pub fn slices(&self) -> Vec<&[u8]> {
         let mut slices = Vec::with_capacity(self.gathered.len() * 2 + 1);
         let mut from = 0;
@@ -187,19 +189,20 @@ pub(super) struct Invalid {
     pub what: &'static str,
 }
 
-/// A batch whose every checksum holds.
+/// A batch whose checksums have all been verified.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ValidBatch<'a> {
     bytes: &'a [u8],
     first: usize,
     commit_at: usize,
     seed: u32,
-    /// Where the next batch begins.
+    /// Offset of the next batch.
     pub end: usize,
 }
 
 impl<'a> ValidBatch<'a> {
-    /// The batch at `at` in the segment `bytes`, if it is whole and its number is `number`.
+    /// Validates the batch at offset `at` of the segment `bytes`. It must be complete and have the
+    /// batch number `number`.
     pub fn check(
         bytes: &'a [u8],
         segment_seed: u32,
@@ -225,8 +228,8 @@ impl<'a> ValidBatch<'a> {
         loop {
             let raw =
                 RawRecord::parse(bytes, next, end, seed).map_err(|what| invalid(next, what))?;
-            match Logged::decode(&raw).map_err(|what| invalid(next, what))? {
-                Logged::Commit { sum: expected } => {
+            match DecodedRecord::decode(&raw).map_err(|what| invalid(next, what))? {
+                DecodedRecord::Commit { sum: expected } => {
                     if sum.finalize() != expected {
                         return Err(invalid(
                             next,
@@ -238,7 +241,7 @@ impl<'a> ValidBatch<'a> {
                     }
                     return Ok(ValidBatch { bytes, first, commit_at: next, seed, end });
                 }
-                Logged::Append { run, .. } | Logged::Kept { run, .. } => {
+                DecodedRecord::Append { run, .. } | DecodedRecord::Kept { run, .. } => {
                     run.check_data()
                         .map_err(|offset| invalid(offset, "an entry with a wrong checksum"))?;
                 }
@@ -249,8 +252,8 @@ impl<'a> ValidBatch<'a> {
         }
     }
 
-    /// Its records, each with its offset in the segment.
-    pub fn records(&self) -> impl Iterator<Item = (usize, Logged<'a>)> + use<'a> {
+    /// Returns the batch's records with their segment offsets, without the commit record.
+    pub fn records(&self) -> impl Iterator<Item = (usize, DecodedRecord<'a>)> + use<'a> {
         let batch = *self;
         let mut next = batch.first;
         std::iter::from_fn(move || {
@@ -261,12 +264,12 @@ impl<'a> ValidBatch<'a> {
             let raw = RawRecord::parse(batch.bytes, at, batch.commit_at, batch.seed);
             let raw = raw.expect("every record was parsed when the batch was checked");
             next = raw.end();
-            Some((at, Logged::decode(&raw).expect("decoded when the batch was checked")))
+            Some((at, DecodedRecord::decode(&raw).expect("decoded when the batch was checked")))
         })
     }
 }
 
-/// Number and length of the batch whose valid head lies at `at`, if one does.
+/// Returns the batch number and length from the head at `at`, or `None` if there is no valid head.
 pub(super) fn head_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u64, u64)> {
     let head = bytes.get(at..)?.get(..HEAD_BYTES)?;
     if u32_at(head, 0) != HEAD_MAGIC {
@@ -277,10 +280,11 @@ pub(super) fn head_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u64
         .then_some((number, length))
 }
 
-/// The first place at or after `from` where a batch numbered `number` or higher begins.
+/// Returns the first offset at or after `from` with the head of a batch numbered `number` or
+/// higher.
 ///
-/// A head is enough: one is written only after the batch before it is known durable, so it
-/// proves that batch `number - 1` was, even if its own batch is torn.
+/// A batch is written only after the previous one is durable. A valid head therefore proves that
+/// batch `number - 1` was durable, even if the rest of its own batch is torn.
 pub(super) fn find_head(
     bytes: &[u8],
     segment_seed: u32,
@@ -321,7 +325,7 @@ mod tests {
         assert_eq!(valid.end, bytes.len());
         let records: Vec<_> = valid.records().map(|(_, logged)| logged).collect();
         assert_eq!(records.len(), 3);
-        let Logged::Append { run, .. } = records[1] else { panic!("{:?}", records[1]) };
+        let DecodedRecord::Append { run, .. } = records[1] else { panic!("{:?}", records[1]) };
         let slots: Vec<Slot> = run.slots(1).collect();
         assert_eq!(slots.len(), 2);
         for (slot, data) in slots.iter().zip([&b"one"[..], &[7; 20_000]]) {

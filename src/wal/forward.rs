@@ -1,13 +1,13 @@
-//! Copying forward: a slow or idle group's entries must not hold old segments for ever.
+//! Copying entries forward, so that a slow or idle group does not pin old segments forever.
 //!
-//! Segments are released oldest first, so one small log that nobody trims would keep all that is
-//! after it. When less than a third of what the log takes is needed, the live entries of the
-//! oldest segment are written again at the log's end, a bounded piece with each batch, as *kept*
-//! records: those name entries that the log has and truncate nothing.
+//! Segments are released oldest first, so one small Raft log that is never trimmed would retain all
+//! later segments. When less than a third of the WAL is live, the live entries of the oldest
+//! segment are rewritten at the end of the WAL, one limited chunk with each batch. They are written
+//! as *kept* records, which relocate existing entries and never truncate.
 //!
-//! The bound this gives: the log takes at most `SEGMENTS_MIN` segments, or three times what its
-//! groups need. What is copied is at most a third of what is freed in one round through the log,
-//! so copying adds at most half again to what is written.
+//! As a result, the WAL takes at most `SEGMENTS_MIN` segments or three times the size of its live
+//! entries. One pass through the WAL copies at most a third of what it frees, so copying adds at
+//! most 50% to the bytes written.
 
 use super::Wal;
 use super::segment::Segment;
@@ -15,26 +15,29 @@ use super::writer::Copies;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use std::collections::VecDeque;
 
-/// A log this short is not worth tidying.
+/// Entries are not copied forward while the WAL has at most this many segments.
 const SEGMENTS_MIN: usize = 4;
-/// The log is tidied when what it takes is more than this times what is needed.
+/// Entries are copied forward when the WAL is more than this many times the size of its live
+/// entries.
 const SLACK: u64 = 3;
-/// Entry bytes copied with one batch; one entry may exceed it alone. Small, because a batch waits
-/// for it; large enough that a segment is done in a few hundred batches.
+/// Maximum bytes of entries copied with one batch, unless a single entry is larger. It is small
+/// because the batch waits for the copy, and large enough to empty a segment in a few hundred
+/// batches.
 const STEP_BYTES_MAX: usize = 128 << 10;
 
-/// What a log takes, and what its groups need of that.
+/// The size of a WAL and of its live entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogSizes {
+    /// Number of live segments.
     pub segments: usize,
-    /// What the segments before the newest have room for.
+    /// Total capacity of all live segments except the newest, in bytes.
     pub taken_bytes: u64,
-    /// What it would take to write the entries again that are still needed.
+    /// Upper bound on the bytes needed to rewrite all live entries.
     pub needed_bytes: u64,
 }
 
-/// The segment being emptied, and the stretches of entries that lay in it at the beginning. Some
-/// may have been trimmed or truncated since.
+/// The segment being emptied, and the ranges of entries that remain to be copied from it. Some of
+/// them may have been trimmed or truncated since the job began.
 #[derive(Debug)]
 pub(super) struct CopyJob {
     sequence: u64,
@@ -42,6 +45,7 @@ pub(super) struct CopyJob {
 }
 
 impl Wal {
+    /// Returns the size of the WAL and of its live entries.
     pub fn sizes(&self) -> LogSizes {
         let taken: u64 = self.segments.iter().map(Segment::usable).sum();
         LogSizes {
@@ -59,7 +63,7 @@ impl Wal {
         self.live.bytes().saturating_mul(SLACK) < taken
     }
 
-    /// The next piece to be written again.
+    /// Returns the next chunk of entries to copy forward, which is empty if no copying is needed.
     pub(super) fn next_copies(&mut self) -> Result<Vec<Copies>, StorageError> {
         if !self.wants_copying() {
             return Ok(Vec::new());
@@ -70,35 +74,36 @@ impl Wal {
             _ => self.begin_copying(sequence),
         };
         let budget = STEP_BYTES_MAX.min(self.options.segment_bytes as usize / 4);
-        let copies = self.take_piece(&mut job, budget)?;
+        let copies = self.take_chunk(&mut job, budget)?;
         self.copying = Some(job);
         Ok(copies)
     }
 
-    /// Looks at every slot once; a segment is emptied once in its life.
+    /// Starts a job to empty segment `sequence`. It scans every slot of every group, which is
+    /// acceptable because a segment is emptied only once.
     fn begin_copying(&self, sequence: u64) -> CopyJob {
         let mut left = VecDeque::new();
         for (group, index) in &self.groups {
-            let stretches = index.stretches_in(sequence, &self.live);
-            left.extend(stretches.into_iter().map(|(first, last)| (*group, first, last)));
+            let ranges = index.ranges_in(sequence, &self.live);
+            left.extend(ranges.into_iter().map(|(first, last)| (*group, first, last)));
         }
         CopyJob { sequence, left }
     }
 
-    fn take_piece(&self, job: &mut CopyJob, budget: usize) -> Result<Vec<Copies>, StorageError> {
+    fn take_chunk(&self, job: &mut CopyJob, budget: usize) -> Result<Vec<Copies>, StorageError> {
         let mut copies: Vec<Copies> = Vec::new();
         let mut left = budget;
         while left > 0 {
             let Some((group, first, last)) = job.left.pop_front() else { break };
-            let lies_there = |index: &LogIndex| {
+            let is_in_segment = |index: &LogIndex| {
                 let slot = self.groups.get(&group).and_then(|log| log.slot(*index));
                 slot.is_some_and(|slot| self.live.sequence(slot) == job.sequence)
             };
-            // The first entries that still do, up to one that does not.
+            // Take the first consecutive entries of the range that are still in the segment.
             let indexes = (first.0..=last.0).map(LogIndex);
-            let mut there = indexes.skip_while(|index| !lies_there(index)).take_while(lies_there);
-            let Some(first) = there.next() else { continue };
-            let until = there.last().unwrap_or(first);
+            let mut remaining = indexes.skip_while(|index| !is_in_segment(index)).take_while(is_in_segment);
+            let Some(first) = remaining.next() else { continue };
+            let until = remaining.last().unwrap_or(first);
             let entries = self.read(group, first, until, left)?;
             let cost: usize = entries.iter().map(Entry::cost).sum();
             if cost > left && !copies.is_empty() {

@@ -1,15 +1,15 @@
-//! The harness that fuzzing and the replay of its corpus share: bytes become the files of a log's
-//! directory, the directory is opened, and everything in it is read back.
+//! The harness for fuzzing and for replaying the fuzz corpus. It turns an input into the files of a
+//! WAL directory, opens the WAL, and reads everything back.
 //!
-//! An input is a byte of flags, then files one after the other until it ends:
+//! An input is one byte of flags followed by any number of files:
 //!
 //! ```text
 //! input  | flags 1 | file | file | ...
 //! file   | kind 1: segment, spare, preparing | number 1 | length 2 | zeros after it 2 | bytes |
 //! ```
 //!
-//! With flag 1 every checksum in the segments is made right first, as far as their structure can
-//! be followed: otherwise the checksums would keep a fuzzer from everything after them.
+//! With flag 1, all checksums in the segments are first recomputed, as far as the structure can be
+//! parsed. Otherwise the checksums would keep the fuzzer from reaching the code behind them.
 
 use super::batch::{HEAD_BYTES, HEAD_MAGIC, batch_seed, head_checksum};
 use super::record::{
@@ -29,7 +29,7 @@ use std::sync::Arc;
 const RESEAL: u8 = 1;
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 1024, spare_segments: 1 };
 
-/// The files of an input, as (name, contents).
+/// Splits an input into files, each with its name and contents.
 fn unpack(data: &[u8]) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let Some((flags, mut rest)) = data.split_first() else { return files };
@@ -54,7 +54,7 @@ fn unpack(data: &[u8]) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// Makes the checksums of a segment right wherever the structure around them can be followed.
+/// Recomputes a segment's checksums, as far as its structure can be parsed.
 pub(super) fn reseal(bytes: &mut [u8]) {
     if bytes.len() < HEADER_FIXED_BYTES {
         return;
@@ -81,7 +81,7 @@ pub(super) fn reseal(bytes: &mut [u8]) {
     }
 }
 
-/// The records from `at` to the end of `bytes`.
+/// Recomputes the checksums of the records from `at` to the end of `bytes`.
 fn reseal_records(bytes: &mut [u8], mut at: usize, seed: u32) {
     let mut sum = Hasher::new_with_initial(seed);
     while bytes.len() - at >= RECORD_HEAD_BYTES {
@@ -112,7 +112,7 @@ fn reseal_records(bytes: &mut [u8], mut at: usize, seed: u32) {
     }
 }
 
-/// The table of a run, whose data begins at `data_at`.
+/// Recomputes the entry checksums in the table of a run whose data begins at `data_at`.
 fn reseal_data(run: &mut [u8], mut data_at: usize) {
     for row in (RUN_FIXED_BYTES..data_at).step_by(RUN_ROW_BYTES) {
         let end = data_at.saturating_add(u32_at(run, row + 1) as usize);
@@ -123,8 +123,8 @@ fn reseal_data(run: &mut [u8], mut data_at: usize) {
     }
 }
 
-/// An input that stands for these files, the opposite of what the harness does. Files with other
-/// names than a log's, or longer than 64 KiB, are left out.
+/// Encodes the files of a WAL directory as an input for `fuzz_recover`. Files with more than 64 KiB
+/// of data or of trailing zeros are left out.
 pub fn fuzz_input(reseal: bool, files: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut out = vec![if reseal { RESEAL } else { 0 }];
     for (name, bytes) in files {
@@ -148,18 +148,21 @@ pub fn fuzz_input(reseal: bool, files: &[(String, Vec<u8>)]) -> Vec<u8> {
     out
 }
 
-/// Opens the directory that `data` describes; whether it is a log. Panics when the log breaks a
-/// promise: a log that opens reads back as it says, takes a batch, and then opens with the same
-/// contents and that batch.
+/// Opens the WAL directory that `data` describes, and returns true if it holds a valid WAL.
+///
+/// # Panics
+///
+/// Panics if a WAL that opens does not read back consistently, does not accept a batch, or does not
+/// reopen with the same contents plus that batch.
 pub fn fuzz_recover(data: &[u8]) -> bool {
     let dir = Path::new("/wal");
     let disk = Arc::new(MemDisk::new(1));
-    disk.create_dir_all(dir).expect("a disk in memory has room");
+    disk.create_dir_all(dir).expect("the in-memory disk has space");
     for (name, bytes) in unpack(data) {
-        // A name that comes twice keeps its first contents.
+        // If a name occurs twice, the first file wins.
         if let Ok(file) = disk.open(&dir.join(name), OpenMode::CreateNew) {
-            file.write_at(&[&bytes], 0).expect("a disk in memory has room");
-            file.sync_data().expect("a disk in memory has room");
+            file.write_at(&[&bytes], 0).expect("the in-memory disk has space");
+            file.sync_data().expect("the in-memory disk has space");
         }
     }
     let (mut wal, mut logs) = match Wal::open(disk.clone(), dir, OPTIONS) {
@@ -194,7 +197,7 @@ fn check_group(wal: &Wal, group: GroupId, log: &GroupLog) {
         next = LogIndex(next.0 + some.len() as u64);
         read.extend(some);
     }
-    // Nothing here is large enough to exceed what a tail may hold.
+    // Fuzz inputs are small, so the tail holds the whole log.
     assert!(read == log.tail, "group {group} reads back differently");
     let runs = read.chunk_by(|a, b| a.term == b.term);
     let terms: Vec<_> = runs.map(|run| (run[0].index, run[0].term)).collect();

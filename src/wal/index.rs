@@ -1,9 +1,9 @@
-//! Where the entries of a group lie, in memory: 16 bytes an entry, so the log's size in entries
-//! bounds it, and trimming gives it back.
+//! The in-memory index of where each group's entries are in the WAL. It takes 16 bytes per entry,
+//! and trimming frees them.
 //!
-//! The same code runs when a batch is written and when it is replayed, which is why each change
-//! returns a reason instead of asserting: the writer takes it for a caller's mistake and panics,
-//! recovery takes it for damage.
+//! The same code runs when a batch is written and when it is replayed, so invalid changes return an
+//! error instead of asserting. The writer treats such an error as a caller's bug and panics, and
+//! recovery treats it as corruption.
 
 use super::record::ENTRY_OVERHEAD_MAX;
 use super::segment::GroupBounds;
@@ -11,10 +11,10 @@ use crate::codec::variants::Numbered;
 use crate::types::{Entry, EntryKind, GroupId, HardState, LogIndex, Term};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Where one entry's data lies, and its checksum: a read needs nothing else from the file.
+/// The location and checksum of one entry's data, so that a read needs nothing else from the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
-    /// The low half of the segment's sequence; `Live::sequence` finds the rest.
+    /// The low 32 bits of the segment's sequence number. `Live::sequence` restores the rest.
     segment: u32,
     offset: u32,
     /// Length in the low 30 bits, kind in the high two.
@@ -50,7 +50,7 @@ impl Slot {
         EntryKind::of_number(kind).expect("a slot was made for a kind")
     }
 
-    /// The same as `Entry::cost` of the entry.
+    /// Returns the entry's `Entry::cost`.
     pub fn cost(self) -> usize {
         let empty = Entry {
             term: Term::ZERO,
@@ -61,16 +61,16 @@ impl Slot {
         empty.cost() + self.bytes()
     }
 
-    /// What writing the entry again could cost at most.
+    /// Returns the maximum bytes needed to copy the entry forward.
     fn disk_bytes(self) -> u64 {
         (self.bytes() + ENTRY_OVERHEAD_MAX) as u64
     }
 }
 
-/// How much of each segment is still needed.
+/// Counts the live entries of each segment.
 #[derive(Debug)]
 pub(super) struct Live {
-    /// Sequence of the first of `counts`.
+    /// Sequence number of the segment that `counts[0]` describes.
     oldest: u64,
     counts: VecDeque<LiveCount>,
 }
@@ -78,13 +78,13 @@ pub(super) struct Live {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LiveCount {
     pub entries: u64,
-    /// What writing them again would cost at most: an upper bound, so that copying forward
+    /// Maximum bytes needed to copy these entries forward. It is an upper bound, so that copying
     /// always frees more than it writes.
     pub bytes: u64,
 }
 
 impl Live {
-    /// Counts for the segments `oldest..=newest`, all zero.
+    /// Returns zero counts for the segments `oldest..=newest`.
     pub fn new(oldest: u64, newest: u64) -> Live {
         assert!(oldest <= newest, "segments {oldest}..={newest}");
         let count = usize::try_from(newest - oldest + 1).expect("as many as there are files");
@@ -109,7 +109,8 @@ impl Live {
         self.oldest += 1;
     }
 
-    /// The whole sequence of a slot's segment. Far fewer than 2^32 segments exist at a time.
+    /// Returns the full sequence number of a slot's segment. This is unambiguous because far fewer
+    /// than 2^32 segments exist at a time.
     pub fn sequence(&self, slot: Slot) -> u64 {
         self.oldest + u64::from(slot.segment.wrapping_sub(self.oldest as u32))
     }
@@ -122,7 +123,7 @@ impl Live {
         self.counts.iter().map(|c| c.bytes).sum()
     }
 
-    /// The oldest segment that is needed: the first with live entries, or the newest.
+    /// Returns the oldest segment with live entries, or the newest segment if there are none.
     pub fn oldest_needed(&self) -> u64 {
         let unneeded = self.counts.iter().take_while(|c| c.entries == 0).count() as u64;
         (self.oldest + unneeded).min(self.newest())
@@ -146,10 +147,10 @@ impl Live {
     }
 }
 
-/// One group's log as the WAL knows it.
+/// The index of one group's Raft log.
 ///
-/// Invariants: `start.0 <= base`; `slots[i]` is the entry `base + 1 + i`; `terms` are the first
-/// indexes of the term runs of `slots`, the first being `base + 1`. Once recovery has finished,
+/// Invariants: `start.0 <= base`, and `slots[i]` locates entry `base + 1 + i`. `terms` holds the
+/// first index of each run of equal terms in `slots`, starting with `base + 1`. After recovery,
 /// `base == start.0` and `kept` is empty.
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
@@ -158,14 +159,14 @@ pub(super) struct GroupIndex {
     base: LogIndex,
     slots: VecDeque<Slot>,
     terms: VecDeque<(LogIndex, Term)>,
-    /// Only while replaying: entries at or before `base` that were copied forward. Replay begins
-    /// at a segment whose header knows how far the log reached, but not where those entries lie;
-    /// all that are still needed at the end turn up as copies.
+    /// Entries at or before `base` that were copied forward; used only during replay. Replay starts
+    /// at a segment whose header gives the log's bounds, but not the locations of its entries.
+    /// Those that are still live at the end of the WAL all appear later as copies.
     kept: BTreeMap<LogIndex, (Term, Slot)>,
 }
 
 impl GroupIndex {
-    /// A group as a segment header describes it: none of its entries' places is known yet.
+    /// Creates the index from a segment header, with no entry locations known yet.
     pub fn of_bounds(bounds: &GroupBounds) -> GroupIndex {
         GroupIndex {
             hard: bounds.hard,
@@ -192,7 +193,7 @@ impl GroupIndex {
         self.slots.get(usize::try_from(at).ok()?).copied()
     }
 
-    /// The term of an entry in the log, or of its start.
+    /// Returns the term of the entry at `index`, which may be the last trimmed entry.
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.start.0 {
             return Some(self.start.1);
@@ -208,8 +209,8 @@ impl GroupIndex {
         self.terms.iter().copied().collect()
     }
 
-    /// First and last index of each stretch of entries that lie in segment `sequence`.
-    pub fn stretches_in(&self, sequence: u64, live: &Live) -> Vec<(LogIndex, LogIndex)> {
+    /// Returns the first and last index of each range of consecutive entries in segment `sequence`.
+    pub fn ranges_in(&self, sequence: u64, live: &Live) -> Vec<(LogIndex, LogIndex)> {
         let mut found: Vec<(LogIndex, LogIndex)> = Vec::new();
         for (at, slot) in self.slots.iter().enumerate() {
             if live.sequence(*slot) != sequence {
@@ -224,7 +225,7 @@ impl GroupIndex {
         found
     }
 
-    /// Entries from `first` on, which must be the index after the last.
+    /// Appends entries starting at `first`, which must directly follow the last index.
     pub fn append(
         &mut self,
         first: LogIndex,
@@ -248,7 +249,7 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Another place of an entry the log has.
+    /// Records the new location of an existing entry that was copied forward.
     pub fn keep(
         &mut self,
         index: LogIndex,
@@ -275,7 +276,7 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// The entries from `from` on are gone.
+    /// Removes the entries from `from` on.
     pub fn truncate(&mut self, from: LogIndex, live: &mut Live) -> Result<(), &'static str> {
         if from <= self.start.0 || from > self.last() {
             return Err("a truncation outside the Raft log");
@@ -290,7 +291,7 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// The entries up to `index`, whose term is `term`, are gone.
+    /// Removes the entries up to and including `index`, whose term must be `term`.
     pub fn trim(
         &mut self,
         index: LogIndex,
@@ -314,29 +315,30 @@ impl GroupIndex {
             self.base = index;
         }
         self.start = (index, term);
-        self.settle_terms();
+        self.trim_terms();
         if self.slots.is_empty() {
-            // That of a group at rest.
+            // Free the buffers, since an empty log usually belongs to a quiesced group.
             (self.slots, self.terms) = Default::default();
         }
         Ok(())
     }
 
-    /// The log is empty and begins after `index`.
+    /// Empties the log, which then continues after `index`.
     pub fn restart(&mut self, index: LogIndex, term: Term, live: &mut Live) {
         self.clear(live);
         self.start = (index, term);
         self.base = index;
     }
 
-    /// Gives up all entries, as when the group is dropped.
+    /// Removes all entries, for example when the group is dropped.
     pub fn clear(&mut self, live: &mut Live) {
         live.remove(self.slots.drain(..));
         live.remove(std::mem::take(&mut self.kept).into_values().map(|(_, slot)| slot));
         self.terms.clear();
     }
 
-    /// The end of replay: every entry after the start must have been seen.
+    /// Finishes replay by merging in the copied entries. The error is the first index after the
+    /// log's start whose location is unknown.
     pub fn finish(&mut self) -> Result<(), LogIndex> {
         let mut expected = self.start.0;
         for index in self.kept.keys() {
@@ -359,8 +361,9 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Drops the term runs before `base + 1` and cuts the one that contains it.
-    fn settle_terms(&mut self) {
+    /// Drops the term runs before `base + 1`, and makes the run that contains that index start
+    /// there.
+    fn trim_terms(&mut self) {
         if self.slots.is_empty() {
             self.terms.clear();
             return;
@@ -381,7 +384,7 @@ mod tests {
         Slot::new(1, at, 8, EntryKind::Command, 0)
     }
 
-    /// Entries 5..=8 are known to exist, not where; 9 and 10 were seen.
+    /// Returns an index in which entries 5..=8 have no known location, and 9 and 10 have one.
     fn with_a_hole() -> (GroupIndex, Live) {
         let bounds = GroupBounds {
             group: GroupId(1),

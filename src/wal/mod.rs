@@ -1,20 +1,21 @@
-//! The write-ahead log: one append-only log on disk, shared by all Raft groups of a node.
+//! The write-ahead log (WAL): one append-only log on disk, shared by all Raft groups of a node.
 //!
-//! A turn of the host yields one `Batch` with the records of all groups. `Wal::write` writes it by
-//! one call, `Wal::sync` makes it durable by one fdatasync. After a crash `Wal::open` gives back
-//! every batch that was synced, whole, and the one that was not either whole or not at all.
+//! Each iteration of the caller's loop produces one `Batch` with the records of all groups.
+//! `Wal::write` writes it with one call, and `Wal::sync` makes it durable with one fdatasync. After
+//! a crash, `Wal::open` recovers every synced batch in full. A batch that was not synced is
+//! recovered either in full or not at all.
 //!
-//! It refuses to know what an entry means, what Raft allows, how long a log should be kept (its
-//! caller trims), threads, clocks and the operating system (`io::Disk` is all it sees).
+//! The WAL does not interpret entries, enforce Raft's rules or decide when to trim. It uses no
+//! threads or clocks, and reaches the operating system only through `io::Disk`.
 //!
-//! # THE FILES
+//! # File format
 //!
-//! The log is a chain of segments, `<sequence>.wal`, numbered without a gap. A segment is a file
-//! of fixed size (`WalOptions::segment_bytes`), filled with zeros or with the remains of an
-//! earlier life before it is used, so that appending changes no metadata and a sync costs one
-//! journal write less (a log that grows faster than that only reserves the room). A batch never spans segments: one that is larger than a segment gets a
-//! segment of its own size. `spare-<n>.tmp` are segments ready for use, `preparing.tmp` is one
-//! being filled.
+//! The WAL is a chain of consecutively numbered segments, `<sequence>.wal`. A segment is a file of
+//! fixed size (`WalOptions::segment_bytes`). Before use it is filled with zeros, or still holds the
+//! data of its previous use, so that appending changes no metadata and each sync saves a journal
+//! write. If the WAL grows faster than segments can be filled, their space is only allocated. A
+//! batch never spans segments, and a batch larger than a segment gets a segment of the size it
+//! needs. `spare-<n>.tmp` files are ready for use as segments, and `preparing.tmp` is being filled.
 //!
 //! ```text
 //! segment     | header | batch | batch | ... | seal batch | zeros or old bytes ... |
@@ -33,79 +34,97 @@
 //!   hard state  | term 8 | vote 8 | commit 8 |
 //!   append,     | first index 8 | term 8 | count 4 | kind 1, length 4, crc 4 | ... | data | ... |
 //!   kept                                           '----- per entry -------'
-//!   truncate    | first index that is gone 8 |
-//!   log start   | index 8 | term 8 |                     the log is empty after this index
-//!   trim        | index 8 | term 8 |                     the log is gone up to this index
+//!   truncate    | first removed index 8 |
+//!   log start   | index 8 | term 8 |                     the Raft log is empty after this index
+//!   trim        | index 8 | term 8 |                     entries up to this index are removed
 //!   drop group  |
 //!   release     | oldest segment still needed 8 |
 //!   seal        | sequence of the next segment 8 |
 //!   commit      | crc over the checksums of the batch's records 4 |
 //! ```
 //!
-//! All numbers are little-endian. A segment's *seed* is a checksum of cluster, node, incarnation
-//! and sequence; a batch's seed adds its offset. Every checksum in a batch starts from these, so
-//! that no byte is valid in another log, segment or place. Entry data has a plain CRC32 in the (seeded) table, which the index in memory keeps: a read verifies it.
+//! Sizes are in bytes, and all numbers are little-endian. A segment's *seed* is a checksum of its
+//! cluster, node, incarnation and sequence number. A batch's seed also includes the batch's offset.
+//! Every checksum in a batch starts from that seed, so its bytes are not valid in another WAL, in
+//! another segment or at another offset. Each entry's data has a plain CRC32, stored in the
+//! record's (seeded) table. The in-memory index keeps this CRC, and every read verifies it.
 //!
-//! # WHAT IS TRUE AT ANY TIME
+//! # Invariants
 //!
-//! 1. At most one batch is not known durable: `write` syncs the one before if its caller has not.
-//! 2. Batch numbers count on through all segments, seals included.
-//! 3. A segment gets its name after its header is durable; the one before it is sealed after that
-//!    name is durable; a batch goes into the new one after the seal is durable.
-//! 4. A segment is reused or removed only after "the log begins later" (a release record or the
-//!    `oldest` of a header) is durable, and oldest first.
-//! 5. A header repeats every group's hard state and bounds, so a quiet group's vote cannot be lost
-//!    with the segment that it was written to. Replay checks them against what it has computed.
-//! 6. Every entry of every group's log lies in a segment that has not been released: what an old
-//!    segment alone still holds is copied forward (`forward.rs`) before it is released.
+//! 1. At most one batch is not known to be durable. `write` syncs the previous batch if the caller
+//!    has not.
+//! 2. Batch numbers are consecutive across all segments, and seals have numbers too.
+//! 3. A new segment gets its name only after its header is durable. The previous segment is sealed
+//!    only after that name is durable. The first batch goes into the new segment only after the
+//!    seal is durable.
+//! 4. Segments are reused or removed oldest first, and only after the WAL's later start is durable,
+//!    in a release record or in a header's `oldest` field.
+//! 5. Each header repeats every group's hard state and log bounds, so an idle group's vote is not
+//!    lost when the segment that it was written to is released. Replay checks the header against
+//!    the state that it has computed.
+//! 6. Every entry of every Raft log is in a segment that has not been released. Entries that exist
+//!    only in an old segment are copied forward (`forward.rs`) before that segment is released.
 //!
-//! # WHY A CRASH LOSES NOTHING, BY CASES
+//! # Crash safety, case by case
 //!
-//! - *While a batch is being written or synced.* Any part of it may be on the disk. Its head,
-//!   records and commit are checked before any of it counts: the batch is whole or the log ends
-//!   before it. Sectors of it and of an earlier attempt at the same number may be mixed; the
-//!   commit record covers all of one attempt, so the mix is not valid.
-//! - *And then another batch is written over the torn one.* Behind it lie remains of the torn
-//!   one. They begin at another offset than the log's end, or carry a number that has been used:
-//!   never the next one.
-//! - *In a recycled segment.* The old bytes belong to another sequence.
-//! - *Before the new segment has its name.* It is a temporary file; the log ends in the old one.
-//! - *Between name and seal.* The last segment is empty, the one before ends without a seal just
-//!   where the new header says (`previous end`). Recovery writes the seal again.
-//! - *Between the release and the recycling.* The file is older than the log's beginning: it is
-//!   recycled now.
-//! - *A process is killed, or stops for an error, and the system goes on.* What it wrote last may
-//!   be in the cache alone, and where a sync has failed the cache counts it as written: it would
-//!   be read, be relied on, and never reach the disk. So a start writes anew what may be such: a
-//!   copy of the newest segment takes its place, and before its first batch also the seal in front
-//!   of it. All before that was synced by whoever began the newest segment's first batch.
-//! - *While that copy is made.* It is a temporary file until it is durable.
-//! - *The sector at the log's end is rewritten* by the next batch with the same bytes in front; we
-//!   rely on a torn sector holding, byte by byte, either the old or the new content, or garbage
-//!   only where new content was to be.
+//! - *A crash while a batch is written or synced.* Any part of the batch may be on disk. Recovery
+//!   checks its head, records and commit record before using any of it, so either the batch is
+//!   complete or the WAL ends before it. Its sectors may be mixed with those of an earlier attempt
+//!   with the same batch number. The commit record covers a single attempt, so such a mix is
+//!   invalid.
+//! - *A new batch overwrites a torn one.* Remains of the torn batch may follow the new one. They
+//!   start at an offset other than the end of the WAL, or carry a batch number that is already
+//!   used, so they are never taken for the next batch.
+//! - *A crash in a recycled segment.* The old bytes were checksummed with another sequence number,
+//!   so they are invalid.
+//! - *A crash before a new segment has its name.* The new segment is only a temporary file, and the
+//!   WAL ends in the old segment.
+//! - *A crash between the rename and the seal.* The newest segment is empty, and the previous one
+//!   ends without a seal, exactly at the `previous end` of the new header. Recovery writes the seal
+//!   again.
+//! - *A crash between releasing and recycling a segment.* The file is older than the start of the
+//!   WAL, so it is recycled after recovery.
+//! - *The process is killed or stops on an error, but the machine keeps running.* The last writes
+//!   may exist only in the page cache, and after a failed sync the cache marks them as clean.
+//!   Recovery would read them and rely on them, yet they would never reach the disk. Opening the
+//!   WAL therefore rewrites everything that may be affected. It replaces the newest segment with a
+//!   copy, and if that segment has no batch yet, it also rewrites the seal before it. Everything
+//!   earlier was synced before the newest segment's first batch was begun.
+//! - *A crash while that copy is made.* The copy is a temporary file until it is durable.
+//! - *A crash while the last sector is rewritten.* The next batch rewrites the sector at the end of
+//!   the WAL, leaving its leading bytes the same. We assume that each byte of a torn sector holds
+//!   either the old or the new content, and that garbage appears only where new content was being
+//!   written.
 //!
-//! # A TORN TAIL, OR DAMAGE
+//! # Telling a torn tail from corruption
 //!
-//! At the first invalid byte the question is whether it was ever acknowledged. By rule 1 it was if
-//! any batch with a later number has been begun: so recovery looks for the head of one in the rest
-//! of the segment, and a sealed or succeeded segment has no excuse at all. Then it refuses to start
-//! and says where. Else it is a tail that no caller was told is safe, and the log ends before it.
-//! What cannot be told from a torn tail is rot in the very last batch; nothing in the log came
-//! after it. So whatever is cut is measured (`tail`) for the caller to report.
-//! Also told apart: a missing segment (the newest is missed by the seal before it), a
-//! file of the wrong length, and a file of another log or under another name.
+//! When recovery meets an invalid byte, it must decide whether that data was ever acknowledged. By
+//! invariant 1, it was if a batch with a higher number has been begun, so recovery searches the
+//! rest of the segment for the head of such a batch. If it finds one, or if the segment is sealed
+//! or has a successor, the WAL is corrupt: recovery fails and reports the position. Otherwise the
+//! data is a torn tail that was never reported as durable, and the WAL ends before it.
 //!
-//! # WHY NOT ...
+//! Corruption of the very last batch cannot be distinguished from a torn tail, because nothing
+//! follows it. Any discarded data is therefore measured (`tail`), so that the caller can report it.
 //!
-//! - *a log per group?* One fdatasync per turn instead of one per group.
-//! - *go on in a new segment after a torn tail?* A crash loop would eat a segment per crash.
-//! - *sync the newest segment at a start, instead of the copy?* See above: it may do nothing. And
-//!   writing it again in place would put batches at risk that have been acknowledged.
-//! - *retry after a failed write or sync?* What the kernel then still holds is unknown. The log is
-//!   poisoned: every later call fails, and the member stops.
+//! Recovery also detects a missing segment (the seal in its predecessor reveals a missing newest
+//! segment), a file of the wrong length, a file from another WAL and a renamed file.
 //!
-//! Read first: `record`, `batch`, `segment` (the bytes), then `writer`, `recover`, and `index`,
-//! `reader`, `recycle`, `forward`. `harness` is for fuzzing.
+//! # Rejected alternatives
+//!
+//! - *One WAL per group.* That would need one fdatasync per group in each iteration, instead of one
+//!   in total.
+//! - *Starting a new segment after a torn tail.* A crash loop would use up one segment per crash.
+//! - *Syncing the newest segment at startup instead of copying it.* After a failed sync, another
+//!   sync may write nothing (see above). Rewriting the segment in place would put acknowledged
+//!   batches at risk.
+//! - *Retrying a failed write or sync.* It is unknown what the kernel still holds at that point.
+//!   Instead the WAL is poisoned: every later write or sync fails, and the member stops.
+//!
+//! # Reading order
+//!
+//! Start with the format in `record`, `batch` and `segment`. Then read `writer` and `recover`,
+//! followed by `index`, `reader`, `recycle` and `forward`. `harness` is for fuzzing.
 
 mod batch;
 mod forward;
@@ -146,21 +165,27 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Whose log it is. Part of every segment's header and of every checksum.
+/// Identifies the member that owns a WAL. It is stored in every segment header and seeds the
+/// checksums of all batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct WalIdentity {
+    /// The ID of the member's cluster.
     pub cluster: ClusterId,
+    /// The member's ID.
     pub node: NodeId,
+    /// The random ID of the member's data directory.
     pub incarnation: Incarnation,
 }
 
+/// Tuning options of a WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalOptions {
-    /// Length of a segment. Larger: fewer rotations (four syncs each). Smaller: space comes back
-    /// sooner. May change from start to start.
+    /// Size of a segment in bytes; 16 MiB by default. Larger segments need fewer rotations, which
+    /// cost four syncs each, and smaller ones free space sooner. The size may change between
+    /// restarts.
     pub segment_bytes: u64,
-    /// Segments kept for reuse, prepared or recycled; more than that are removed. 0 keeps none
-    /// and prepares none, so that every rotation makes a new file.
+    /// Maximum number of prepared or recycled segments kept for reuse; 4 by default. With 0, no
+    /// spares are kept or prepared, and every rotation creates a new file.
     pub spare_segments: usize,
 }
 
@@ -170,87 +195,103 @@ impl Default for WalOptions {
     }
 }
 
-/// One thing to remember about one group.
+/// One change to the durable state of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
+    /// Replaces the group's hard state.
     HardState {
+        /// The Raft group.
         group: GroupId,
+        /// The new term, vote and commit index.
         hard: HardState,
     },
-    /// Consecutive entries. Those the log has from the first one's index on are replaced: a
-    /// truncation is then logged before them. The first must follow an index the log knows.
+    /// Appends entries. If the Raft log already has the first entry's index, it is first truncated
+    /// there.
     Append {
+        /// The Raft group.
         group: GroupId,
+        /// Consecutive entries. The first must come after the log's start and must not leave a gap.
         entries: Vec<Entry>,
     },
-    /// A snapshot was installed: the log is empty and begins after `index`.
+    /// A snapshot was installed: the Raft log is empty and continues after `index`.
     LogStart {
+        /// The Raft group.
         group: GroupId,
+        /// Index of the last entry that the snapshot covers.
         index: LogIndex,
+        /// Term of the last entry that the snapshot covers.
         term: Term,
     },
-    /// The entries up to `index` (whose term is `term`) are not needed any more. At or before
-    /// the log's start it says nothing new and is not written.
+    /// Removes the entries up to and including `index`. Nothing is written if they are already
+    /// trimmed.
     Trim {
+        /// The Raft group.
         group: GroupId,
+        /// Index of the last entry to remove.
         index: LogIndex,
+        /// Term of the entry at `index`.
         term: Term,
     },
-    /// The group is gone from this node.
+    /// Removes the group's Raft log and hard state from this WAL.
     DropGroup {
+        /// The Raft group.
         group: GroupId,
     },
 }
 
-/// What one turn has to make durable, for all groups, in order. All of it survives a crash or
-/// none.
+/// Records of any number of groups that are written atomically: either all of them survive a crash,
+/// or none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
+    /// The records, in the order in which they take effect.
     pub records: Vec<Record>,
 }
 
-/// One group's log as found on disk.
+/// One group's Raft log and hard state, as recovered from the WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupLog {
+    /// The most recently written term, vote and commit index.
     pub hard: HardState,
-    /// The last index that was trimmed (or at which a snapshot was installed), and its term.
+    /// Index and term of the last entry that was trimmed or covered by a snapshot.
     pub start: (LogIndex, Term),
-    /// The last entry's index; the start's when the log is empty.
+    /// Index of the last entry, or `start.0` if the log is empty.
     pub last: LogIndex,
-    /// The first index of each run of entries of one term, ascending.
+    /// The first index and the term of each run of entries with the same term, in ascending order.
     pub terms: Vec<(LogIndex, Term)>,
-    /// The newest entries, at most `LOG_CACHE_BYTES_MAX` by `Entry::cost`.
+    /// The newest entries, up to `LOG_CACHE_BYTES_MAX` as measured by `Entry::cost`.
     pub tail: Vec<Entry>,
 }
 
-/// The log, open for appending. Not shared: its owner is the node's one log writer.
+/// A WAL that is open for appending. It has a single owner, which does all of the node's WAL
+/// writes.
 #[derive(Debug)]
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     identity: WalIdentity,
     options: WalOptions,
-    /// Oldest first, without a gap; the last one takes the batches.
+    /// The live segments, consecutive and oldest first. Batches are appended to the last one.
     segments: VecDeque<Segment>,
-    /// What the entries in each of `segments` amount to.
+    /// The number and size of the live entries in each of `segments`.
     live: Live,
     groups: BTreeMap<GroupId, GroupIndex>,
     next_batch: u64,
-    /// A batch has been written and not synced. With its sync, segments before this one are
-    /// released.
+    /// Set while a written batch awaits its sync. That sync releases the segments before this
+    /// sequence number.
     unsynced: Option<u64>,
     spares: Spares,
     copying: Option<CopyJob>,
-    /// An error has left the disk in a state that only recovery can judge.
+    /// Set after an I/O error. The state of the files is then unknown until recovery runs.
     poisoned: bool,
     appended_bytes: u64,
-    /// Kept from batch to batch so that its memory is reused.
+    /// The encoding buffer, reused across batches.
     buffer: Vec<u8>,
 }
 
 impl Wal {
-    /// Starts an empty log in `dir`, which is made if missing and must not hold one. Durable when
-    /// it returns; a crash before that leaves `dir` without a log (see `exists`).
+    /// Creates an empty WAL in `dir`, which is created if missing and must not already hold a WAL.
+    /// The WAL is durable on return. A crash before that leaves either a valid empty WAL or none
+    /// (see `exists`).
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -260,12 +301,17 @@ impl Wal {
         writer::create(disk, dir, identity, options)
     }
 
-    /// Opens the log in `dir` and tells what every group's log holds. Whose it is, `identity`
-    /// tells: the caller compares before it writes anything. What is found is durable: the newest
-    /// segment has been written again. No other segment is removed before the first write.
+    /// Opens the WAL in `dir` and returns it with every group's Raft log. The caller must check
+    /// `identity` before writing anything.
     ///
-    /// Errors: `Corrupt` for damage and missing files, `Mismatch` for another log's files, `Io` for
-    /// one that cannot be written or lacks the room for one more segment. After one, open it again.
+    /// Everything returned is durable, because the newest segment has been rewritten. No other
+    /// segment is removed before the first write.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Corrupt` for damaged or missing files, `Mismatch` for files of another WAL, and
+    /// `Io` if the WAL cannot be written or the disk has no space for one more segment. It is safe
+    /// to call `open` again after an error.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -284,8 +330,8 @@ impl Wal {
         recover::scan(disk, dir, options)
     }
 
-    /// Which member the WAL in `dir` belongs to, from the header of its newest segment; `None` if
-    /// there is no WAL.
+    /// Returns the identity of the WAL in `dir`, from the header of its newest segment, or `None`
+    /// if there is no WAL.
     pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Option<WalIdentity>, StorageError> {
         let names = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
         let newest = names.iter().filter_map(|name| segment::sequence_of_name(name)).max();
@@ -305,12 +351,13 @@ impl Wal {
         disk.sync_dir(dir)
     }
 
-    /// Reads the log as `open` does, with its errors, and changes nothing. Gives the number of its segments.
+    /// Checks the WAL in `dir` as `open` does, without changing anything. Returns the number of
+    /// live segments.
     pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
         recover::verify(disk, dir)
     }
 
-    /// Whether `dir` holds a log, whole or not.
+    /// Returns true if `dir` holds any WAL segment, valid or not.
     pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
         if !disk.exists(dir)? {
             return Ok(false);
@@ -319,22 +366,24 @@ impl Wal {
         Ok(names.iter().any(|name| segment::sequence_of_name(name).is_some()))
     }
 
+    /// Returns the identity of the member that owns this WAL.
     pub fn identity(&self) -> &WalIdentity {
         &self.identity
     }
 
-    /// Bytes that replay would have to read: what live segments hold, headers not counted.
+    /// Returns the bytes that recovery would replay: the used part of the live segments, without
+    /// their headers.
     pub fn tail_bytes(&self) -> u64 {
         self.segments.iter().map(|s| s.end - s.start).sum()
     }
 
-    /// Bytes written in batches since the log was opened; only grows. The difference between two
-    /// readings is what has been logged in between.
+    /// Returns the total bytes written in batches since the WAL was opened. The counter never
+    /// decreases.
     pub fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }
 
-    /// Whether no write or sync has failed yet: afterwards every call does.
+    /// Returns false once a write or sync has failed. All later writes and syncs then fail too.
     pub fn is_usable(&self) -> bool {
         !self.poisoned
     }
@@ -346,7 +395,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Runs a step that changes the disk; any error in it is the last word.
+    /// Runs an operation that changes the disk, and poisons the WAL if it fails.
     fn guarded<T>(
         &mut self,
         step: impl FnOnce(&mut Wal) -> Result<T, StorageError>,

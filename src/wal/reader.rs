@@ -1,4 +1,4 @@
-//! Reading back entries that have left the caller's memory.
+//! Reading entries back from the WAL after the caller has evicted them from memory.
 
 use super::index::{GroupIndex, Slot};
 use super::segment::damage;
@@ -7,17 +7,19 @@ use crate::types::limits::LOG_CACHE_BYTES_MAX;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use bytes::Bytes;
 
-/// Entries that lie close together are read by one call, up to this much; the entries share that
+/// Maximum bytes read with one call. Entries that are close together are read at once and share the
 /// buffer.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
-/// What may lie between two of them: batch frames do, other groups' entries mostly do not. Small,
-/// because what lies between stays in memory with the entries.
+/// Maximum gap in bytes between two entries that are read together. It spans batch framing, but
+/// rarely another group's entries. It is small because the gap stays in memory with the entries.
 const GAP_BYTES_MAX: u64 = 256;
 
 impl Wal {
-    /// The entries `from..=to_inclusive` of a group, at most `bytes_max` of them by `Entry::cost`
-    /// but at least one; their checksums are verified. Empty when the log does not hold `from`
-    /// (any more): the caller may ask about a log that it has since trimmed or truncated.
+    /// Reads a group's entries `from..=to_inclusive` and verifies their checksums. The result is
+    /// limited to `bytes_max` as measured by `Entry::cost`, but has at least one entry.
+    ///
+    /// Returns no entries if the Raft log does not contain `from`, since the caller may have
+    /// trimmed or truncated the log after making the request.
     pub fn read(
         &self,
         group: GroupId,
@@ -41,8 +43,8 @@ impl Wal {
         Ok(entries)
     }
 
-    /// The slots from `from` on that can be read by one call and fit into `bytes_max`; at least
-    /// one if `at_least_one`.
+    /// Returns the slots from `from` on that can be read with one call and fit in `bytes_max`. With
+    /// `at_least_one`, the first slot is included whatever its size.
     fn span(
         &self,
         index: &GroupIndex,
@@ -104,7 +106,7 @@ impl Wal {
         Ok(())
     }
 
-    /// A group's log with as much of its tail as a replica keeps in memory.
+    /// Returns a group's Raft log, with as many of the newest entries as a replica caches.
     pub(super) fn group_log(&self, group: GroupId) -> Result<GroupLog, StorageError> {
         let index = &self.groups[&group];
         let (start, last) = (index.start(), index.last());

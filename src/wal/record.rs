@@ -1,30 +1,33 @@
-//! What one record says, and its bytes. The picture is in `wal/mod.rs`.
+//! Encoding and decoding of WAL records. The format is drawn in `wal/mod.rs`.
 //!
-//! Everything here is a total function of bytes: nothing panics on what a file holds, and nothing
-//! allocates by a number read from it. A record's checksum starts from its batch's seed, so that
-//! the same bytes at another place, in another batch or in another segment do not pass.
+//! Decoding never panics on file contents, and never allocates by a size read from the file. A
+//! record's checksum starts from its batch's seed, so the same bytes are invalid at another offset,
+//! in another batch or in another segment.
 
 use super::index::Slot;
 use crate::codec::variants::{Numbered, numbered};
 use crate::types::{EntryKind, GroupId, HardState, LogIndex, NodeId, Term};
 use crc32fast::Hasher;
 
-/// Length, checksum, kind, group.
+/// Size of a record's head: length, checksum, kind and group.
 pub(super) const RECORD_HEAD_BYTES: usize = 17;
-/// First index, term and count of a run of entries.
+/// Size of a run's fixed part: first index, term and entry count.
 pub(super) const RUN_FIXED_BYTES: usize = 20;
-/// Kind, length and checksum of one entry in a run's table.
+/// Size of one row in a run's table: an entry's kind, length and checksum.
 pub(super) const RUN_ROW_BYTES: usize = 9;
-/// What a run costs before its first row.
+/// Size of a run record up to its first table row.
 pub(super) const RUN_HEAD_BYTES: usize = RECORD_HEAD_BYTES + RUN_FIXED_BYTES;
-/// What an entry costs on disk at worst besides its data: a run of its own.
+/// Maximum bytes that an entry needs on disk besides its data, which is when it forms a run by
+/// itself.
 pub(super) const ENTRY_OVERHEAD_MAX: usize = RUN_HEAD_BYTES + RUN_ROW_BYTES;
-/// No log gets this far; what is below can be counted on from without overflow.
+/// Maximum log index. No real log reaches it, and it leaves enough headroom that index arithmetic
+/// cannot overflow.
 pub(super) const INDEX_MAX: u64 = 1 << 60;
-/// A slot keeps an entry's length in 30 bits, its kind in the other two.
+/// Maximum size of an entry's data. A `Slot` stores the length in 30 bits and the kind in the other
+/// two.
 pub(super) const ENTRY_DATA_BYTES_MAX: usize = (1 << 30) - 1;
 
-/// CRC32 of `parts` one after the other, starting from `seed`.
+/// Returns the CRC32 of the concatenated `parts`, starting from `seed`.
 pub(super) fn checksum(seed: u32, parts: &[&[u8]]) -> u32 {
     let mut hasher = Hasher::new_with_initial(seed);
     for part in parts {
@@ -33,12 +36,12 @@ pub(super) fn checksum(seed: u32, parts: &[&[u8]]) -> u32 {
     hasher.finalize()
 }
 
-/// The eight bytes at `at`. The caller has checked that they are there.
+/// Reads a little-endian `u64` at offset `at`. The caller must have checked the length.
 pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(*bytes[at..].first_chunk().expect("the length was checked"))
 }
 
-/// The four bytes at `at`. The caller has checked that they are there.
+/// Reads a little-endian `u32` at offset `at`. The caller must have checked the length.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(*bytes[at..].first_chunk().expect("the length was checked"))
 }
@@ -46,20 +49,20 @@ pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     HardState,
-    /// Entries that continue the log.
+    /// Entries that continue the Raft log.
     Append,
-    /// Entries the log already has, written again further on. Never truncates.
+    /// Copies of existing entries, moved forward from an old segment. Never truncates the Raft log.
     Kept,
-    /// The log ends before this index.
+    /// Removes the entries from the given index on.
     Truncate,
     LogStart,
     Trim,
     DropGroup,
-    /// Segments before this sequence are not needed any more.
+    /// The segments before the given sequence number are no longer needed.
     Release,
-    /// Nothing follows in this segment: the next one exists.
+    /// Ends the segment, and states that the next segment exists.
     Seal,
-    /// The batch ends here and is whole.
+    /// Ends the batch, with a checksum over all its records.
     Commit,
 }
 
@@ -76,8 +79,9 @@ numbered!(Kind {
     10 => Commit,
 });
 
-/// The first 17 bytes of a record. `covered` is what its checksum covers beyond them: the whole
-/// payload, or a run's fixed part and table (entry data has checksums of its own in the table).
+/// Returns the 17-byte head of a record, and the record's checksum. `covered` is the part of the
+/// payload that the checksum covers: all of it, or for a run only the fixed part and the table,
+/// since entry data has its own checksums in the table.
 pub(super) fn record_head(
     seed: u32,
     kind: Kind,
@@ -120,20 +124,20 @@ pub(super) fn put_run_table<'a>(
     }
 }
 
-/// A record whose checksum has been verified, not yet understood.
+/// A record whose checksum is verified, but whose payload is not yet decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RawRecord<'a> {
     pub kind: Kind,
     pub group: GroupId,
     pub payload: &'a [u8],
-    /// Where the payload lies in the segment.
+    /// Offset of the payload in the segment.
     pub payload_at: usize,
     pub crc: u32,
 }
 
 impl<'a> RawRecord<'a> {
-    /// The record at `at`, which must end at or before `end`; verifies its checksum but not that
-    /// of entry data. `end` must not exceed `bytes.len()`.
+    /// Parses the record at `at`, which must end at or before `end`. Verifies the record's
+    /// checksum, but not those of entry data. `end` must not exceed `bytes.len()`.
     pub fn parse(
         bytes: &'a [u8],
         at: usize,
@@ -163,13 +167,13 @@ impl<'a> RawRecord<'a> {
         Ok(RawRecord { kind, group, payload, payload_at, crc })
     }
 
-    /// Where the next record starts.
+    /// Returns the offset of the next record.
     pub fn end(&self) -> usize {
         self.payload_at + self.payload.len()
     }
 }
 
-/// How much of a run's payload its record's checksum covers.
+/// Returns how many bytes of a run's payload the record's checksum covers.
 pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
     if payload.len() < RUN_FIXED_BYTES {
         return Err("a truncated entry list");
@@ -181,9 +185,9 @@ pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
         .ok_or("a list of log entries that is longer than the WAL record that holds it")
 }
 
-/// A record understood.
+/// A decoded record.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Logged<'a> {
+pub(super) enum DecodedRecord<'a> {
     HardState { group: GroupId, hard: HardState },
     Append { group: GroupId, run: Run<'a> },
     Kept { group: GroupId, run: Run<'a> },
@@ -196,8 +200,8 @@ pub(super) enum Logged<'a> {
     Commit { sum: u32 },
 }
 
-impl<'a> Logged<'a> {
-    pub fn decode(raw: &RawRecord<'a>) -> Result<Logged<'a>, &'static str> {
+impl<'a> DecodedRecord<'a> {
+    pub fn decode(raw: &RawRecord<'a>) -> Result<DecodedRecord<'a>, &'static str> {
         let (group, payload) = (raw.group, raw.payload);
         let words = |count: usize| {
             if payload.len() == count * 8 { Ok(()) } else { Err("a record of the wrong length") }
@@ -210,13 +214,13 @@ impl<'a> Logged<'a> {
                     vote: NodeId(u64_at(payload, 8)),
                     commit: LogIndex(u64_at(payload, 16)),
                 };
-                Logged::HardState { group, hard }
+                DecodedRecord::HardState { group, hard }
             }
-            Kind::Append => Logged::Append { group, run: Run::decode(raw)? },
-            Kind::Kept => Logged::Kept { group, run: Run::decode(raw)? },
+            Kind::Append => DecodedRecord::Append { group, run: Run::decode(raw)? },
+            Kind::Kept => DecodedRecord::Kept { group, run: Run::decode(raw)? },
             Kind::Truncate => {
                 words(1)?;
-                Logged::Truncate { group, from: LogIndex(u64_at(payload, 0)) }
+                DecodedRecord::Truncate { group, from: LogIndex(u64_at(payload, 0)) }
             }
             Kind::LogStart | Kind::Trim => {
                 words(2)?;
@@ -225,27 +229,27 @@ impl<'a> Logged<'a> {
                     return Err("a log index that is out of range");
                 }
                 match raw.kind {
-                    Kind::Trim => Logged::Trim { group, index, term },
-                    _ => Logged::LogStart { group, index, term },
+                    Kind::Trim => DecodedRecord::Trim { group, index, term },
+                    _ => DecodedRecord::LogStart { group, index, term },
                 }
             }
             Kind::DropGroup => {
                 words(0)?;
-                Logged::DropGroup { group }
+                DecodedRecord::DropGroup { group }
             }
             Kind::Release => {
                 words(1)?;
-                Logged::Release { oldest: u64_at(payload, 0) }
+                DecodedRecord::Release { oldest: u64_at(payload, 0) }
             }
             Kind::Seal => {
                 words(1)?;
-                Logged::Seal { next: u64_at(payload, 0) }
+                DecodedRecord::Seal { next: u64_at(payload, 0) }
             }
             Kind::Commit => {
                 if payload.len() != 4 {
                     return Err("a commit record of the wrong length");
                 }
-                Logged::Commit { sum: u32_at(payload, 0) }
+                DecodedRecord::Commit { sum: u32_at(payload, 0) }
             }
         })
     }
@@ -258,7 +262,7 @@ pub(super) struct Run<'a> {
     pub term: Term,
     rows: &'a [[u8; RUN_ROW_BYTES]],
     data: &'a [u8],
-    /// Where `data` lies in the segment.
+    /// Offset of `data` in the segment.
     data_at: usize,
 }
 
@@ -298,7 +302,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Verifies the data of every entry; the offset in the segment of the first bad one.
+    /// Verifies the checksum of every entry's data. The error is the segment offset of the first
+    /// bad entry.
     pub fn check_data(&self) -> Result<(), usize> {
         let mut at = 0;
         for row in self.rows {
@@ -311,7 +316,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Where each entry lies, in order. `sequence` is the segment's.
+    /// Returns the location of each entry, in order. `sequence` is the segment's sequence number.
     pub fn slots(&self, sequence: u64) -> impl Iterator<Item = Slot> + use<'a> {
         let mut at = self.data_at;
         self.rows.iter().map(move |row| {

@@ -1,23 +1,24 @@
-//! Opening a log: find its segments, replay them, and tell a torn tail from damage.
+//! Recovery: finding the segments, replaying them, and distinguishing a torn tail from corruption.
 //!
-//! Two passes. The newest segment says where the log begins (its header's `oldest`, or a later
-//! release record), so it is read first; then every segment from there on is replayed in order.
-//! One segment is in memory at a time besides the newest; entries are not kept, only their places.
+//! There are two passes. The newest segment is read first, because it says where the WAL starts (in
+//! its header's `oldest`, or in a later release record). Then all segments from there on are
+//! replayed in order. Only one segment besides the newest is in memory at a time, and replay keeps
+//! the locations of entries, not their data.
 //!
-//! What a process before this one wrote may be in the system's cache alone, and a sync here would
-//! not do: if an earlier start's sync failed, the cache counts as clean and a later one says yes
-//! without a write. So what a start relies on it writes itself: the newest segment is copied, the
-//! copy synced and put in its place.
+//! The previous process's writes may exist only in the page cache, and a sync is not enough to fix
+//! that. If an earlier sync failed, the pages are marked clean, and a new sync succeeds without
+//! writing them. Recovery therefore rewrites the data that it relies on: it copies the newest
+//! segment, syncs the copy and renames it over the original.
 
 use super::batch::{Invalid, ValidBatch, find_head};
 use super::index::{GroupIndex, Live};
-use super::record::Logged;
+use super::record::DecodedRecord;
 use super::recycle::{Spares, fill};
 use super::segment::{
     GroupBounds, Header, Segment, damage, mismatch, segment_name, sequence_of_name,
 };
 use super::tail::{self, TornTail};
-use super::writer::{give_name, write_seal};
+use super::writer::{rename_to_segment, write_seal};
 use super::{GroupLog, Wal, WalIdentity, WalOptions};
 use crate::io::Disk;
 use crate::types::{GroupId, StorageError};
@@ -25,39 +26,42 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-/// A WAL that has been read and checked, but not yet changed. The caller can still refuse it and
-/// leave every byte as it was.
+/// A WAL that has been read and checked, but not yet modified. The caller can still drop it and
+/// leave the files unchanged.
 #[derive(Debug)]
 pub struct Scan {
     wal: Wal,
     /// The header and contents of the newest segment.
     newest: (Header, Vec<u8>),
-    /// The batch number of the seal that the second newest segment must be given again.
+    /// The batch number of the second newest segment's seal, if that seal must be rewritten.
     reseal: Option<u64>,
 }
 
 impl Scan {
+    /// Returns the identity of the member that owns the WAL.
     pub fn identity(&self) -> &WalIdentity {
         &self.wal.identity
     }
 
+    /// Returns the number of live segments.
     pub fn segments(&self) -> usize {
         self.wal.segments.len()
     }
 
-    /// How many batches were ever written. Of two copies of one WAL, the newer has more.
+    /// Returns the number of batches ever written. Of two copies of the same WAL, the newer has
+    /// more.
     pub fn batches(&self) -> u64 {
         self.wal.next_batch - 1
     }
 
-    /// What `open` discards after the last valid batch.
+    /// Returns the data after the last valid batch, which `open` will discard.
     pub fn torn_tail(&self) -> Option<TornTail> {
         let Segment { path, seed, end, .. } = self.wal.current();
         let bytes = tail::measure(&self.newest.1, *seed, *end as usize) as u64;
         (bytes > 0).then(|| TornTail { path: path.clone(), offset: *end, bytes })
     }
 
-    /// Whether the disk has room for the copy of the newest segment that `open` makes.
+    /// Returns true if the disk has space for the copy of the newest segment that `open` makes.
     pub fn has_room(&self) -> bool {
         self.wal.space().free_bytes >= self.wal.current().length
     }
@@ -65,14 +69,14 @@ impl Scan {
     /// Makes what was read durable, discards a torn tail, and opens the WAL for appending.
     pub fn open(self) -> Result<Wal, StorageError> {
         let Scan { mut wal, newest: (header, bytes), reseal } = self;
-        // A process that was killed may have left names that only the cache holds.
+        // A killed process may have left directory entries that exist only in the page cache.
         wal.disk.sync_dir(&wal.dir)?;
         let segment = wal.segments.pop_back().expect("a log has at least one segment");
         if let Some(number) = reseal {
             write_seal(wal.current_mut(), number)?;
         }
         let tail = Loaded { segment, header, bytes };
-        let copy = copied(&*wal.disk, &wal.dir, tail, &mut wal.spares)?;
+        let copy = replace_with_copy(&*wal.disk, &wal.dir, tail, &mut wal.spares)?;
         wal.segments.push_back(copy);
         Ok(wal)
     }
@@ -93,7 +97,7 @@ pub(super) fn scan(
         options,
         segments,
         live,
-        // A map that was filled in order is half empty.
+        // Rebuild the map, because inserting keys in order leaves its nodes half empty.
         groups: groups.into_iter().collect(),
         next_batch,
         unsynced: None,
@@ -113,7 +117,8 @@ pub(super) fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError>
     Ok(read(disk, dir, WalOptions::default())?.0.segments.len() + 1)
 }
 
-/// All of the log, its newest segment, and the files beside it. Nothing is written.
+/// Replays the whole WAL without writing anything. Returns the replayed state, the newest segment
+/// and the spare files.
 fn read(
     disk: &dyn Disk,
     dir: &Path,
@@ -129,7 +134,7 @@ fn read(
     let oldest = tail.oldest_needed()?;
     let (unneeded, needed) = sequences.split_at(sequences.partition_point(|s| *s < oldest));
     check_none_missing(dir, oldest, needed)?;
-    let mut spares = Spares::found(disk, dir, &names, options)?;
+    let mut spares = Spares::discover(disk, dir, &names, options)?;
     for sequence in unneeded {
         let length = check_unneeded(disk, dir, *sequence, &tail.header.identity)?;
         spares.release(dir.join(segment_name(*sequence)), length);
@@ -137,13 +142,14 @@ fn read(
 
     let mut replay = Replay::new(&tail, oldest);
     for sequence in oldest..newest {
-        replay.older(Loaded::read(disk, dir, sequence)?, &tail)?;
+        replay.replay_older(Loaded::read(disk, dir, sequence)?, &tail)?;
     }
     let tail = replay.newest(tail)?;
     Ok((replay, tail, spares))
 }
 
-/// `needed` are the sequences found from `oldest` on, ascending; the newest is among them.
+/// Checks that no segment is missing. `needed` holds the sequence numbers found from `oldest` to
+/// the newest, in ascending order.
 fn check_none_missing(dir: &Path, oldest: u64, needed: &[u64]) -> Result<(), StorageError> {
     let expected = oldest..;
     match needed.iter().zip(expected).find(|(found, expected)| **found != *expected) {
@@ -156,8 +162,8 @@ fn missing_segment(dir: &Path, sequence: u64) -> StorageError {
     damage(&dir.join(segment_name(sequence)), 0, "a WAL segment", "no such file")
 }
 
-/// A file from before the log's beginning will be reused or removed, so it had better be ours.
-/// Returns its length.
+/// Checks that a segment before the start of the WAL belongs to this WAL, since it will be reused
+/// or deleted. Returns its length.
 fn check_unneeded(
     disk: &dyn Disk,
     dir: &Path,
@@ -169,7 +175,7 @@ fn check_unneeded(
             check_identity(&segment.path, &header.identity, identity)?;
             Ok(segment.length)
         }
-        // Nobody needs what it held.
+        // Corruption is harmless in a released segment.
         Err(StorageError::Corrupt { .. }) => Ok(0),
         Err(error) => Err(error),
     }
@@ -180,15 +186,15 @@ fn check_identity(
     found: &WalIdentity,
     expected: &WalIdentity,
 ) -> Result<(), StorageError> {
-    let says = |what, expected: String, found: String| Err(mismatch(path, what, expected, found));
+    let mismatch_error = |what, expected: String, found: String| Err(mismatch(path, what, expected, found));
     if found.cluster != expected.cluster {
-        return says("cluster", expected.cluster.to_string(), found.cluster.to_string());
+        return mismatch_error("cluster", expected.cluster.to_string(), found.cluster.to_string());
     }
     if found.node != expected.node {
-        return says("member", expected.node.to_string(), found.node.to_string());
+        return mismatch_error("member", expected.node.to_string(), found.node.to_string());
     }
     if found.incarnation != expected.incarnation {
-        return says(
+        return mismatch_error(
             "directory ID",
             expected.incarnation.to_string(),
             found.incarnation.to_string(),
@@ -207,7 +213,7 @@ struct Loaded {
 impl Loaded {
     fn read(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<Loaded, StorageError> {
         let (segment, header) = Segment::open(disk, dir, sequence)?;
-        // The header's length was compared with the file's.
+        // `Segment::open` has checked this length against the file's.
         let mut bytes = vec![0; segment.length as usize];
         segment.file.read_exact_at(&mut bytes, 0)?;
         Ok(Loaded { segment, header, bytes })
@@ -221,13 +227,14 @@ impl Loaded {
         damage(&self.segment.path, offset as u64, expected, found)
     }
 
-    /// Where the log begins, as far as this, the newest segment, knows.
+    /// Returns the oldest needed segment, according to the header and release records of this
+    /// segment, which must be the newest.
     fn oldest_needed(&self) -> Result<u64, StorageError> {
         let mut oldest = self.header.oldest;
         let (mut at, mut number) = (self.segment.start as usize, self.header.first_batch);
         while let Ok(batch) = self.batch(at, number) {
             for (offset, record) in batch.records() {
-                if let Logged::Release { oldest: later } = record {
+                if let DecodedRecord::Release { oldest: later } = record {
                     if later < oldest || later > self.header.sequence {
                         let expected = format!(
                             "a segment-release record with a segment number from {oldest} to {}",
@@ -246,16 +253,16 @@ impl Loaded {
 
 /// How the valid part of a segment ends.
 enum End {
-    /// By the seal at this offset.
+    /// The segment has a seal at this offset.
     Sealed {
         at: u64,
     },
     Invalid(Invalid),
 }
 
-/// Puts a copy of the valid part of `tail` in its place, written and synced by us. A crash leaves
-/// the one or the other, and both hold whatever was acknowledged.
-fn copied(
+/// Replaces the segment `tail` with a newly written and synced copy of its valid part. A crash
+/// leaves either the original or the copy, and both hold every acknowledged batch.
+fn replace_with_copy(
     disk: &dyn Disk,
     dir: &Path,
     tail: Loaded,
@@ -275,26 +282,27 @@ fn copied(
         StorageError::io("no space left for the WAL in", dir, source)
     })?;
     file.write_at(&[&bytes[..segment.end as usize]], 0)?;
-    // To the very end: a copy that was cut short may have left later batches of this very segment.
+    // Zero the whole rest, because an interrupted earlier copy may have left later batches of this
+    // same segment in the file.
     let mut filled = segment.end;
     while filled < segment.length {
         filled += fill(&*file, filled, segment.length)?;
     }
     file.sync_data()?;
-    let copy = give_name(disk, dir, &temporary, &header)?;
+    let copy = rename_to_segment(disk, dir, &temporary, &header)?;
     Ok(Segment { end: segment.end, ..copy })
 }
 
-/// The log as computed so far.
+/// The state of the WAL as replayed so far.
 struct Replay {
     identity: WalIdentity,
     groups: BTreeMap<GroupId, GroupIndex>,
     live: Live,
     segments: VecDeque<Segment>,
     next_batch: u64,
-    /// Where the segment before the next one ended; none before the first.
+    /// Offset of the seal in the last replayed segment, or `None` before the first segment.
     previous_end: Option<u64>,
-    /// See `Scan::reseal`.
+    /// The batch number of a seal that must be rewritten; becomes `Scan::reseal`.
     reseal: Option<u64>,
 }
 
@@ -311,12 +319,12 @@ impl Replay {
         }
     }
 
-    /// A segment that has a successor.
-    fn older(&mut self, mut loaded: Loaded, tail: &Loaded) -> Result<(), StorageError> {
-        self.enter(&loaded)?;
+    /// Replays a segment that has a successor.
+    fn replay_older(&mut self, mut loaded: Loaded, tail: &Loaded) -> Result<(), StorageError> {
+        self.apply_header(&loaded)?;
         let (seal_at, written) = match self.batches(&mut loaded)? {
             End::Sealed { at } => (at, true),
-            End::Invalid(_) if self.rotation_was_cut_short(&loaded, tail) => {
+            End::Invalid(_) if self.rotation_was_interrupted(&loaded, tail) => {
                 self.next_batch += 1;
                 (loaded.segment.end, false)
             }
@@ -326,8 +334,8 @@ impl Replay {
             }
         };
         self.previous_end = Some(seal_at);
-        // A batch is only begun after a durable seal. Before the first, a seal that can be read
-        // may be another process' that only the cache holds.
+        // A batch in the next segment proves that this seal is durable. Without one, the seal may
+        // exist only in the page cache, written by an earlier process.
         let begun =
             |tail: &Loaded| tail.batch(tail.segment.start as usize, self.next_batch).is_ok();
         let durable = loaded.segment.sequence + 1 < tail.header.sequence || begun(tail);
@@ -339,9 +347,9 @@ impl Replay {
         Ok(())
     }
 
-    /// The newest segment has its name, but the seal before it did not make it to the disk: then
-    /// no batch can have been begun in the newest.
-    fn rotation_was_cut_short(&self, loaded: &Loaded, tail: &Loaded) -> bool {
+    /// Returns true if a crash interrupted the rotation from `loaded` to the newest segment `tail`:
+    /// the newest segment has its name and no batch, and only the seal before it is missing.
+    fn rotation_was_interrupted(&self, loaded: &Loaded, tail: &Loaded) -> bool {
         let (segment, next) = (&loaded.segment, &tail.header);
         segment.sequence + 1 == next.sequence
             && segment.end == next.previous_end
@@ -350,9 +358,10 @@ impl Replay {
             && find_head(&tail.bytes, tail.segment.seed, tail.segment.start as usize, 1).is_none()
     }
 
-    /// The segment without a successor, as far as it is valid.
+    /// Replays the valid part of the newest segment, and checks that what follows is at most a torn
+    /// tail.
     fn newest(&mut self, mut tail: Loaded) -> Result<Loaded, StorageError> {
-        self.enter(&tail)?;
+        self.apply_header(&tail)?;
         match self.batches(&mut tail)? {
             End::Sealed { .. } => {
                 let dir = tail.segment.path.parent().expect("a segment lies in a directory");
@@ -377,8 +386,9 @@ impl Replay {
         Ok(tail)
     }
 
-    /// Takes over, or compares, what a segment's header says about the log so far.
-    fn enter(&mut self, loaded: &Loaded) -> Result<(), StorageError> {
+    /// Initializes the state from the first segment's header, or checks a later header against the
+    /// replayed state.
+    fn apply_header(&mut self, loaded: &Loaded) -> Result<(), StorageError> {
         let header = &loaded.header;
         check_identity(&loaded.segment.path, &header.identity, &self.identity)?;
         let Some(previous_end) = self.previous_end else {
@@ -417,11 +427,11 @@ impl Replay {
         }
     }
 
-    /// Applies one batch; whether it is the seal.
+    /// Applies one batch. Returns true if it is the seal.
     fn batch(&mut self, loaded: &Loaded, batch: &ValidBatch<'_>) -> Result<bool, StorageError> {
         let mut sealed = false;
         for (offset, record) in batch.records() {
-            if let Logged::Seal { next } = record {
+            if let DecodedRecord::Seal { next } = record {
                 if next != loaded.segment.sequence + 1 {
                     return Err(loaded.damaged(
                         offset,
@@ -438,18 +448,18 @@ impl Replay {
         Ok(sealed)
     }
 
-    fn record(&mut self, sequence: u64, record: Logged<'_>) -> Result<(), &'static str> {
+    fn record(&mut self, sequence: u64, record: DecodedRecord<'_>) -> Result<(), &'static str> {
         const UNKNOWN: &str = "a record of an unknown Raft group";
         let live = &mut self.live;
         match record {
-            Logged::HardState { group, hard } => {
+            DecodedRecord::HardState { group, hard } => {
                 self.groups.entry(group).or_default().hard = hard;
             }
-            Logged::Append { group, run } => {
+            DecodedRecord::Append { group, run } => {
                 let log = self.groups.entry(group).or_default();
                 log.append(run.first, run.term, run.slots(sequence), live)?;
             }
-            Logged::Kept { group, run } => {
+            DecodedRecord::Kept { group, run } => {
                 let log = self.groups.get_mut(&group).ok_or(UNKNOWN)?;
                 let mut index = run.first;
                 for slot in run.slots(sequence) {
@@ -457,22 +467,23 @@ impl Replay {
                     index = index.next();
                 }
             }
-            Logged::Truncate { group, from } => {
+            DecodedRecord::Truncate { group, from } => {
                 self.groups.get_mut(&group).ok_or(UNKNOWN)?.truncate(from, live)?;
             }
-            Logged::LogStart { group, index, term } => {
+            DecodedRecord::LogStart { group, index, term } => {
                 self.groups.entry(group).or_default().restart(index, term, live);
             }
-            Logged::Trim { group, index, term } => {
+            DecodedRecord::Trim { group, index, term } => {
                 self.groups.get_mut(&group).ok_or(UNKNOWN)?.trim(index, term, live)?;
             }
-            Logged::DropGroup { group } => {
+            DecodedRecord::DropGroup { group } => {
                 self.groups.remove(&group).ok_or(UNKNOWN)?.clear(live);
             }
-            // Told apart by the caller, or of interest only in the newest segment (first pass).
-            Logged::Seal { .. } | Logged::Release { .. } => {}
-            // A batch's last record is not among the records it yields.
-            Logged::Commit { .. } => return Err("a commit record inside a batch"),
+            // The caller handles seals, and the first pass has handled the release records that
+            // matter.
+            DecodedRecord::Seal { .. } | DecodedRecord::Release { .. } => {}
+            // `ValidBatch::records` does not yield the final commit record.
+            DecodedRecord::Commit { .. } => return Err("a commit record inside a batch"),
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Files before and after their life as a segment: prepared, released, recycled, removed.
+//! Spare segment files: preparing new ones, and recycling or removing released segments.
 
 use super::index::Live;
 use super::segment::Segment;
@@ -8,16 +8,19 @@ use crate::types::StorageError;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A file being filled with zeros.
+/// Name of the spare that is being filled with zeros.
 const PREPARING: &str = "preparing.tmp";
-/// Bytes that one step of preparing writes and syncs, so that no step holds up a batch for long.
+/// Bytes written and synced per step when preparing a spare, so that no step delays a batch for
+/// long.
 const PREPARE_STEP_BYTES: u64 = 1 << 20;
-/// Prepared ahead; recycled ones come on top, up to `WalOptions::spare_segments`.
+/// Number of spares prepared in advance. Recycled segments add to these, up to
+/// `WalOptions::spare_segments`.
 const PREPARED_AHEAD: usize = 1;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// `spare-<n>.tmp`: zeros or old bytes, of the usual length, blocks reserved where the file system can.
+/// Returns the file name `spare-<n>.tmp`. A spare has the configured segment length, holds zeros or
+/// old data, and is preallocated if the file system supports that.
 fn spare_name(number: u64) -> String {
     format!("spare-{number:016x}.tmp")
 }
@@ -28,32 +31,33 @@ fn number_of_spare(name: &str) -> Option<u64> {
     (spare_name(number) == name).then_some(number)
 }
 
-/// Whether `name` is that of a spare segment, finished or not.
+/// Returns true if `name` is the name of a spare segment, finished or not.
 pub(super) fn is_spare(name: &str) -> bool {
     name == PREPARING || number_of_spare(name).is_some()
 }
 
-/// The files that are not part of the log.
+/// The files in the WAL directory that are not live segments.
 #[derive(Debug)]
 pub(super) struct Spares {
     dir: PathBuf,
     options: WalOptions,
-    /// Ready to become segments; their names are durable.
+    /// Spares that are ready to become segments. Their names are durable.
     ready: Vec<PathBuf>,
-    /// Segments that the log has durably given up: (name, length).
+    /// The path and length of each segment whose release is durable.
     released: Vec<(PathBuf, u64)>,
-    /// Leftovers of no use.
-    useless: Vec<PathBuf>,
+    /// Leftover files to delete.
+    leftovers: Vec<PathBuf>,
     next_number: u64,
-    /// The file being filled, and how far it is.
+    /// The spare being filled with zeros, and the bytes filled so far.
     preparing: Option<(Arc<dyn File>, u64)>,
     /// Allocated by `reserve` for the `take` that follows.
     reserved: Option<(PathBuf, Arc<dyn File>)>,
 }
 
 impl Spares {
-    /// Sorts what lies in `dir` besides segments. Changes nothing yet. The names must be durable.
-    pub fn found(
+    /// Classifies the temporary files among `names`, without changing the disk. The directory must
+    /// be synced before any of them is used.
+    pub fn discover(
         disk: &dyn Disk,
         dir: &Path,
         names: &[String],
@@ -64,7 +68,7 @@ impl Spares {
             options,
             ready: Vec::new(),
             released: Vec::new(),
-            useless: Vec::new(),
+            leftovers: Vec::new(),
             next_number: 1,
             preparing: None,
             reserved: None,
@@ -72,35 +76,35 @@ impl Spares {
         for name in names {
             let path = dir.join(name);
             if name == PREPARING {
-                spares.useless.push(path);
+                spares.leftovers.push(path);
             } else if let Some(number) = number_of_spare(name) {
                 spares.next_number = spares.next_number.max(number.saturating_add(1));
                 let length = disk.open(&path, OpenMode::Read)?.len()?;
                 if length == options.segment_bytes && spares.ready.len() < options.spare_segments {
                     spares.ready.push(path);
                 } else {
-                    spares.useless.push(path);
+                    spares.leftovers.push(path);
                 }
             }
         }
         Ok(spares)
     }
 
-    /// A segment that the log begins after.
+    /// Queues a segment before the start of the WAL for recycling.
     pub fn release(&mut self, path: PathBuf, length: u64) {
         self.released.push((path, length));
     }
 
     /// Turns released segments into spares, or removes them.
     fn recycle(&mut self, disk: &dyn Disk) -> Result<bool, StorageError> {
-        if self.released.is_empty() && self.useless.is_empty() {
+        if self.released.is_empty() && self.leftovers.is_empty() {
             return Ok(false);
         }
         self.discard(disk)?;
         let mut renamed = Vec::new();
         for (path, length) in std::mem::take(&mut self.released) {
-            let room = self.ready.len() + renamed.len() < self.options.spare_segments;
-            if room && length == self.options.segment_bytes {
+            let has_capacity = self.ready.len() + renamed.len() < self.options.spare_segments;
+            if has_capacity && length == self.options.segment_bytes {
                 let spare = self.dir.join(spare_name(self.next_number));
                 self.next_number += 1;
                 disk.rename(&path, &spare)?;
@@ -109,23 +113,24 @@ impl Spares {
                 disk.unlink(&path)?;
             }
         }
-        // Before a recycled file is written to, its old name must be gone for good: else a crash
-        // could bring a new segment's bytes back under an old segment's name.
+        // A recycled file's rename must be durable before the file is overwritten. Otherwise a
+        // crash could leave a new segment's data under an old segment's name.
         disk.sync_dir(&self.dir)?;
         self.ready.append(&mut renamed);
         Ok(true)
     }
 
-    /// Removes leftovers of no use, for good with the directory's next sync.
+    /// Deletes the leftover files. The deletions become durable with the next directory sync.
     fn discard(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
-        for path in std::mem::take(&mut self.useless) {
+        for path in std::mem::take(&mut self.leftovers) {
             disk.unlink(&path)?;
         }
         Ok(())
     }
 
-    /// A file of `length` bytes under a temporary name, as far prepared as any is: a batch waits for it, and zeros
-    /// only make later syncs a little faster.
+    /// Returns a file of `length` bytes under a temporary name, for use as the next segment. A
+    /// partly filled spare is used as it is, because a batch is waiting and the zeros only make
+    /// later syncs slightly faster.
     pub fn take(
         &mut self,
         disk: &dyn Disk,
@@ -142,13 +147,15 @@ impl Spares {
         }
     }
 
-    /// Makes sure that the next `take` of `length` bytes needs no more space. `false` if the disk has no room.
+    /// Ensures that the next `take` of `length` bytes needs no more disk space. Returns false if
+    /// the disk is too full.
     pub fn reserve(&mut self, disk: &dyn Disk, length: u64) -> Result<bool, StorageError> {
         self.recycle(disk)?;
         if length == self.options.segment_bytes && self.bytes() > 0 {
             return Ok(true);
         }
-        // Asked first, because a failing fallocate takes all that is free until it is undone.
+        // Check the free space first, because a failing fallocate takes all of it until the file is
+        // removed.
         let free = disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         if free.saturating_add(self.bytes()) < length {
             return Ok(false);
@@ -168,24 +175,25 @@ impl Spares {
         Ok(self.reserved.is_some())
     }
 
-    /// The space that spares hold, those that have yet to be recycled included.
+    /// Returns the bytes held by spares, including released segments that are not yet recycled.
     pub fn bytes(&self) -> u64 {
         let files = self.ready.len() + usize::from(self.preparing.is_some());
         let released: u64 = self.released.iter().map(|(_, length)| length).sum();
         files as u64 * self.options.segment_bytes + released
     }
 
-    /// Removes the ready spares beyond `kept`.
+    /// Deletes all but `kept` of the ready spares.
     pub fn shed(&mut self, disk: &dyn Disk, kept: usize) -> Result<(), StorageError> {
         if self.ready.len() <= kept {
             return Ok(());
         }
-        self.useless.extend(self.ready.drain(kept..));
+        self.leftovers.extend(self.ready.drain(kept..));
         self.discard(disk)?;
         disk.sync_dir(&self.dir)
     }
 
-    /// A whole spare at once, while nobody waits.
+    /// Prepares a complete spare in one call. Used when the WAL is created, while no batch is
+    /// waiting.
     pub fn prepare_first(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
         self.recycle(disk)?;
         while self.ready.is_empty() {
@@ -194,14 +202,14 @@ impl Spares {
         Ok(())
     }
 
-    /// A file of `length` bytes under a temporary name, with anything in it. Segments that the log
-    /// has given up stay: that it has may not be durable yet.
+    /// Returns a file of `length` bytes with arbitrary contents under a temporary name. Released
+    /// segments are not reused here, because their release may not be durable yet.
     pub fn unused(
         &mut self,
         disk: &dyn Disk,
         length: u64,
     ) -> Result<(PathBuf, Arc<dyn File>), StorageError> {
-        // One start after another may fail just here.
+        // Delete leftovers first, since repeated failures to start would otherwise accumulate them.
         self.discard(disk)?;
         if length == self.options.segment_bytes
             && let Some(path) = self.ready.pop()
@@ -210,7 +218,7 @@ impl Spares {
             return Ok((path, file));
         }
         if disk.free_bytes(&self.dir).is_ok_and(|free| free < length) {
-            // The spares have another length, but their space will do.
+            // The spares have the wrong length, but deleting them frees space.
             self.shed(disk, 0)?;
         }
         self.create(disk, length)
@@ -228,7 +236,7 @@ impl Spares {
         Ok((path, file))
     }
 
-    /// One step of preparing a spare of the usual length; whether there is more to do.
+    /// Performs one step of preparing a spare. Returns true if more steps are needed.
     fn prepare(&mut self, disk: &dyn Disk) -> Result<bool, StorageError> {
         let length = self.options.segment_bytes;
         let path = self.dir.join(PREPARING);
@@ -252,7 +260,7 @@ impl Spares {
         Ok(false)
     }
 
-    /// Gives up the file being filled, and its space.
+    /// Deletes the spare that is being filled, to free its space.
     fn abandon(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
         self.preparing = None;
         let path = self.dir.join(PREPARING);
@@ -264,7 +272,7 @@ impl Spares {
     }
 }
 
-/// Writes zeros from `filled` on, at most one step's worth; how many.
+/// Writes up to `PREPARE_STEP_BYTES` zeros at offset `filled`, and returns how many it wrote.
 pub(super) fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, StorageError> {
     let step = (length - filled).min(PREPARE_STEP_BYTES);
     let mut slices: Vec<&[u8]> = vec![&ZEROS; step as usize / ZEROS.len()];
@@ -274,13 +282,15 @@ pub(super) fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, Sto
 }
 
 impl Wal {
-    /// One bounded step of upkeep, for when there is nothing to write: gives back what the log
-    /// does not need, copies live entries out of old segments, fills the next segment with zeros.
-    /// Returns whether it did anything; call it again then. Skipping it costs nothing but a little
-    /// time with each sync.
+    /// Performs one short step of maintenance, for use when there is nothing to write. A step
+    /// recycles released segments, copies live entries out of old segments, or fills the next
+    /// segment with zeros.
     ///
-    /// A full disk is reported but does not poison the log: what exists is not touched, and the
-    /// current segment has its space.
+    /// Returns true if it did any work, in which case the caller should call it again. Skipping
+    /// maintenance only makes each sync slightly slower.
+    ///
+    /// If the disk is too full for a spare, the error is returned but does not poison the WAL,
+    /// because no live segment was touched and the current one is already allocated.
     pub fn prepare_spare(&mut self) -> Result<bool, StorageError> {
         self.check_usable()?;
         if self.guarded(Wal::recycle_released)? || self.guarded(Wal::write_upkeep)? {
@@ -292,14 +302,15 @@ impl Wal {
         match self.spares.prepare(&*self.disk) {
             Ok(_) => Ok(true),
             Err(error) => {
-                let given_back = self.spares.abandon(&*self.disk).is_ok();
-                self.poisoned = !(error.is_no_space() && given_back);
+                let is_freed = self.spares.abandon(&*self.disk).is_ok();
+                self.poisoned = !(error.is_no_space() && is_freed);
                 Err(error)
             }
         }
     }
 
-    /// Segments before `oldest` are, durably, not part of the log any more.
+    /// Hands the segments before `oldest` over for recycling. Their release must already be
+    /// durable.
     pub(super) fn release_before(&mut self, oldest: u64) {
         while self.live.oldest() < oldest {
             let gone: Segment = self.segments.pop_front().expect("older than the newest");
@@ -312,14 +323,15 @@ impl Wal {
         self.spares.recycle(&*self.disk)
     }
 
-    /// A batch of upkeep alone, if there is any and no batch waits for its sync.
+    /// Writes and syncs a batch of only release and copy records, if any are due and no batch
+    /// awaits its sync. Returns true if it did.
     pub(super) fn write_upkeep(&mut self) -> Result<bool, StorageError> {
         let live: &Live = &self.live;
         let due = live.oldest_needed() > live.oldest() || self.wants_copying();
         if !due || self.unsynced.is_some() {
             return Ok(false);
         }
-        let is_written = self.write_if_room(&[])?;
+        let is_written = self.write_if_space(&[])?;
         self.try_sync()?;
         Ok(is_written)
     }

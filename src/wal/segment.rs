@@ -1,8 +1,8 @@
-//! A segment: one file, its name, and the header that opens it.
+//! Segment files: their names and headers.
 //!
-//! The header says whose log this is, where the segment stands in the chain, and how every group
-//! stood when the segment began. It is written and synced before the file gets its name, so a
-//! named segment with a bad header is damage, never a crash's doing.
+//! The header holds the WAL's identity, the segment's position in the chain, and every group's
+//! state at the start of the segment. It is written and synced before the file gets its name, so a
+//! bad header in a named segment always means corruption, and is never the result of a crash.
 
 use super::record::{INDEX_MAX, checksum, u32_at, u64_at};
 use super::{Wal, WalIdentity};
@@ -14,23 +14,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
+/// The version of the WAL's file format that this release reads and writes.
 pub const FORMAT: u32 = 1;
-/// The header without its table of groups.
+/// Size of a header without its table of groups.
 pub(super) const HEADER_FIXED_BYTES: usize = 88;
-/// One group in the table.
+/// Size of one group's row in the header's table.
 const GROUP_ROW_BYTES: usize = 56;
-/// Offsets in a segment are kept in 32 bits.
+/// Maximum size of a segment, because the index stores offsets in 32 bits.
 pub(super) const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
-/// No log gets this far (2^48 segments of 16 MiB); a header beyond it is damaged, and counting
-/// on from one below it cannot overflow.
+/// Limit on sequence numbers. No WAL reaches 2^48 segments of 16 MiB, so a higher number means
+/// corruption, and incrementing a lower one cannot overflow.
 const SEQUENCE_MAX: u64 = 1 << 48;
 const BATCH_NUMBER_MAX: u64 = 1 << 60;
 
-/// Added to what was found, so that the message alone tells the operator what to do.
+/// Appended to corruption errors, so that the message tells the operator what to do.
 const ADVICE: &str = "the WAL cannot be trusted: remove the member from the cluster and add it \
                       again with an empty data directory";
 
-/// Damage, with what the operator can do about it.
+/// Returns a corruption error that includes advice for the operator.
 pub(super) fn damage(
     path: &Path,
     offset: u64,
@@ -40,12 +41,12 @@ pub(super) fn damage(
     StorageError::corrupt(path, offset, expected, format!("{}; {ADVICE}", found.into()))
 }
 
-/// How one group stood when a segment began.
+/// One group's hard state and log bounds at the start of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GroupBounds {
     pub group: GroupId,
     pub hard: HardState,
-    /// The last index that is gone, and its term.
+    /// Index and term of the last trimmed entry.
     pub start: (LogIndex, Term),
     pub last: LogIndex,
 }
@@ -53,17 +54,17 @@ pub(super) struct GroupBounds {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub identity: WalIdentity,
-    /// Counts segments from 1; also the file's name.
+    /// The segment's number, starting at 1. The file is named after it.
     pub sequence: u64,
-    /// How long the file is.
+    /// The file's length in bytes.
     pub length: u64,
-    /// No segment before this one was needed when this one began.
+    /// The oldest segment that was still needed when this one was created.
     pub oldest: u64,
-    /// Where the segment before ends, which is where its seal lies; 0 in the first.
+    /// Offset of the seal in the previous segment, or 0 in the first segment.
     pub previous_end: u64,
     /// The number of the first batch in this segment.
     pub first_batch: u64,
-    /// Every group, in ascending order.
+    /// The state of every group, sorted by ID.
     pub groups: Vec<GroupBounds>,
 }
 
@@ -72,12 +73,12 @@ impl Header {
         Header::bytes_for(self.groups.len())
     }
 
-    /// How long a header with this many groups is: a multiple of 8.
+    /// Returns the size of a header for this many groups, which is a multiple of 8.
     pub fn bytes_for(groups: usize) -> u64 {
         (HEADER_FIXED_BYTES + groups * GROUP_ROW_BYTES) as u64
     }
 
-    /// What the checksums of the segment's batches start from.
+    /// Returns the seed for the checksums of this segment's batches.
     pub fn seed(&self) -> u32 {
         let id = &self.identity;
         let words = [id.cluster.0, id.node.0, id.incarnation.0, self.sequence];
@@ -115,8 +116,8 @@ impl Header {
         out
     }
 
-    /// Reads and checks the header of `file`: its form, checksum, the file's length, and that the
-    /// name it goes by is the sequence it carries.
+    /// Reads and validates the header of `file`: its structure, its checksum, the file's length,
+    /// and that its sequence number equals `sequence`, which comes from the file's name.
     pub fn read(file: &dyn File, path: &Path, sequence: u64) -> Result<Header, StorageError> {
         let length = file.len()?;
         if length < HEADER_FIXED_BYTES as u64 {
@@ -136,7 +137,7 @@ impl Header {
                 format!("{rows} groups"),
             ));
         }
-        // Bounded by the file's real length.
+        // The allocation is limited by the file's actual length, as checked above.
         bytes.resize(Header::bytes_for(rows as usize) as usize, 0);
         file.read_exact_at(&mut bytes[HEADER_FIXED_BYTES..], HEADER_FIXED_BYTES as u64)?;
         let crc = header_checksum(&bytes);
@@ -152,7 +153,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Takes a header apart. `bytes` is as long as its count of groups says.
+    /// Decodes a header. The length of `bytes` must match the header's group count.
     pub fn decode(bytes: &[u8]) -> Header {
         let word = |at: usize| u64_at(bytes, at);
         let (rows, _) = bytes[HEADER_FIXED_BYTES..].as_chunks::<GROUP_ROW_BYTES>();
@@ -181,7 +182,7 @@ impl Header {
         }
     }
 
-    /// What a header with a valid checksum must still satisfy.
+    /// Checks the fields of a header whose checksum is valid.
     fn check(&self, path: &Path, sequence: u64, length: u64) -> Result<(), StorageError> {
         if self.sequence != sequence {
             return Err(mismatch(path, "sequence number for its name", sequence, self.sequence));
@@ -209,7 +210,7 @@ impl Header {
     }
 }
 
-/// Of a whole header: everything but the checksum itself.
+/// Returns the checksum of a complete header, excluding the checksum field.
 pub(super) fn header_checksum(header: &[u8]) -> u32 {
     checksum(0, &[&header[..12], &header[16..]])
 }
@@ -224,12 +225,13 @@ pub(super) fn mismatch(
     StorageError::Mismatch { path: path.to_owned(), what, expected, found }
 }
 
-/// `0000000000000007.wal`: sixteen hexadecimal digits, so that names sort as sequences do.
+/// Returns a file name such as `0000000000000007.wal`. With sixteen hex digits, names sort in
+/// sequence order.
 pub(super) fn segment_name(sequence: u64) -> String {
     format!("{sequence:016x}.wal")
 }
 
-/// The sequence in a segment's name; none for any other file.
+/// Parses the sequence number from a segment's file name. Returns `None` for any other file.
 pub(super) fn sequence_of_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".wal")?;
     let sequence = u64::from_str_radix(digits, 16).ok()?;
@@ -242,12 +244,12 @@ pub(super) struct Segment {
     pub sequence: u64,
     pub path: PathBuf,
     pub file: Arc<dyn File>,
-    /// What the checksums of its batches start from.
+    /// The seed for the checksums of this segment's batches.
     pub seed: u32,
     pub length: u64,
-    /// Where its first batch begins.
+    /// Offset of the first batch.
     pub start: u64,
-    /// Where its last batch ends: the next one goes here, or the seal lies here.
+    /// Offset of the end of the last batch, where the next batch or the seal is written.
     pub end: u64,
 }
 
@@ -275,22 +277,23 @@ impl Segment {
         }
     }
 
-    /// Bytes that batches and the seal may take.
+    /// Returns the bytes available for batches and the seal.
     pub fn usable(&self) -> u64 {
         self.length - self.start
     }
 }
 
-/// One segment, as metrics and tests see it.
+/// Statistics of one segment, for tests and the simulator.
 #[cfg(any(test, feature = "inside"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
+    /// The segment's sequence number.
     pub sequence: u64,
-    /// The file's length.
+    /// The file's length in bytes.
     pub bytes: u64,
-    /// Bytes of it that hold the header and batches.
+    /// Bytes used by the header and the batches.
     pub used: u64,
-    /// Entries in it that some group still needs.
+    /// Number of entries in the segment that are still part of a Raft log.
     pub live_entries: u64,
 }
 

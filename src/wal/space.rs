@@ -1,29 +1,31 @@
-//! The WAL on a disk that is nearly full. Every segment is allocated whole before it is used, so only the change to
-//! the next segment needs space. If there is none, the batch is not written and the WAL stays usable.
+//! Handling of a nearly full disk. Each segment is fully allocated before use, so only a rotation
+//! needs more space. If there is none, the batch is not written and the WAL stays usable.
 
 use super::batch::SEAL_BATCH_BYTES;
 use super::writer::segment_length;
 use super::{Batch, Wal};
 use crate::types::StorageError;
 
-/// How much the WAL can still take.
+/// The disk space that is available to the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalSpace {
-    /// What the file system has free, and the spare segments.
+    /// Free bytes in the file system, plus the size of the spare segments.
     pub free_bytes: u64,
-    /// What can be appended: the rest of the newest segment, and as many whole segments as `free_bytes` holds.
+    /// Bytes that can still be appended: the rest of the newest segment, plus as many whole
+    /// segments as fit in `free_bytes`.
     pub writable_bytes: u64,
 }
 
 impl Default for WalSpace {
-    /// Until it is measured, nothing is refused.
+    /// Returns unlimited space, so that no write is refused before the first measurement.
     fn default() -> WalSpace {
         WalSpace { free_bytes: u64::MAX, writable_bytes: u64::MAX }
     }
 }
 
 impl Wal {
-    /// A disk that does not answer counts as empty.
+    /// Measures the available space. If the file system cannot report its free space, that counts
+    /// as unlimited.
     pub fn space(&self) -> WalSpace {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         let free_bytes = free.saturating_add(self.spares.bytes());
@@ -32,15 +34,16 @@ impl Wal {
         WalSpace { free_bytes, writable_bytes: whole.saturating_add(rest) }
     }
 
-    /// As `write`, but returns `false` and writes nothing of the batch if the disk has no room for it.
+    /// Like `write`, but returns false and writes nothing of the batch if the disk has no space for
+    /// it.
     pub fn try_write(&mut self, batch: &Batch) -> Result<bool, StorageError> {
         self.guarded(|wal| {
             let records = &batch.records[..];
-            if records.is_empty() || wal.write_if_room(records)? {
+            if records.is_empty() || wal.write_if_space(records)? {
                 return Ok(true);
             }
-            // Upkeep may release a segment.
-            Ok(wal.write_upkeep()? && wal.write_if_room(records)?)
+            // Maintenance may release a segment, which frees space for a second attempt.
+            Ok(wal.write_upkeep()? && wal.write_if_space(records)?)
         })
     }
 
@@ -49,8 +52,9 @@ impl Wal {
         self.guarded(|wal| wal.spares.shed(&*wal.disk, 2))
     }
 
-    /// Whether a batch of `need` bytes can be written. Allocates the next segment if it takes one.
-    pub(super) fn make_room(&mut self, need: u64) -> Result<bool, StorageError> {
+    /// Returns true if a batch of `need` bytes can be written. Allocates the next segment if the
+    /// batch requires one.
+    pub(super) fn ensure_space(&mut self, need: u64) -> Result<bool, StorageError> {
         if self.current().end + need + SEAL_BATCH_BYTES <= self.current().length {
             return Ok(true);
         }

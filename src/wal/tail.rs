@@ -1,8 +1,8 @@
-//! Measures what follows the last valid batch of the newest segment, so that a start can report
-//! what it discards.
+//! Measures the torn tail after the last valid batch of the newest segment, so that startup can
+//! report what it discards.
 //!
-//! Three things can follow that batch: zeros, the stale records of a recycled segment, and the
-//! remains of a batch that was torn by a crash or damaged later. Only the last is a tail.
+//! That batch can be followed by zeros, by stale records of a recycled segment, or by the remains
+//! of a batch that was torn by a crash or damaged later. Only such remains count as a tail.
 
 use super::batch::{ALIGN, COMMIT_BYTES, HEAD_MAGIC, batch_seed, head_at};
 use super::record::{Kind, RawRecord};
@@ -10,8 +10,9 @@ use crate::codec::variants::Numbered as _;
 use std::fmt;
 use std::path::PathBuf;
 
-/// Each earlier use of a recycled segment ends with a seal. So stale records include a batch head,
-/// unless all that remains of them is the ends of a few seals, each shorter than 72 bytes.
+/// Maximum size of stale data that contains no batch head. Each earlier use of a recycled segment
+/// ended with a seal, so stale data includes a head unless it consists only of the ends of a few
+/// seals, each shorter than 72 bytes.
 const HEADLESS_STALE_BYTES_MAX: usize = 512;
 
 /// Bytes at the end of the WAL that belong to no valid batch. Opening the WAL discards them.
@@ -20,8 +21,9 @@ const HEADLESS_STALE_BYTES_MAX: usize = 512;
 pub struct TornTail {
     /// The segment file.
     pub path: PathBuf,
-    /// Where the last valid batch ends.
+    /// Offset of the end of the last valid batch.
     pub offset: u64,
+    /// Length of the tail in bytes.
     pub bytes: u64,
 }
 
@@ -31,7 +33,7 @@ impl fmt::Display for TornTail {
     }
 }
 
-/// The length of the tail that starts at `end` in `segment`; 0 if there is none.
+/// Returns the length of the torn tail that starts at `end` in `segment`, or 0 if there is none.
 pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
     let rest = &segment[end..];
     if let Some((_, length)) = head_at(segment, segment_seed, end) {
@@ -55,7 +57,7 @@ pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
     commit.map_or(0, |at| (at + COMMIT_BYTES).next_multiple_of(ALIGN).min(rest.len()))
 }
 
-/// The length of `bytes` up to the last byte that is not zero.
+/// Returns the length of `bytes` without its trailing zeros.
 fn without_trailing_zeros(bytes: &[u8]) -> usize {
     // Most of a segment is zeros, and comparing whole blocks is much faster than comparing bytes.
     const ZEROS: [u8; 4096] = [0; 4096];

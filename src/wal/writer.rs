@@ -1,4 +1,4 @@
-//! Appending: a batch, its sync, and the change to the next segment.
+//! Writing the WAL: appending a batch, syncing it, and rotating to the next segment.
 
 use super::batch::{BatchWriter, FRAME_BYTES_MAX, SEAL_BATCH_BYTES};
 use super::index::{GroupIndex, Live};
@@ -14,15 +14,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-/// A batch may be this large. What one turn gathers is bounded far below (proposals waiting,
-/// bytes in flight); beyond it is a bug of the caller.
+/// Maximum size of a batch. The caller's limits on queued proposals and bytes in flight keep
+/// batches far smaller, so exceeding this is a bug in the caller.
 const BATCH_BYTES_MAX: u64 = 2 << 30;
-/// A buffer that one large batch has made larger than this is given back.
+/// An encoding buffer that has grown beyond this size is freed instead of reused.
 const BUFFER_KEPT_BYTES_MAX: usize = 4 << 20;
-/// A release record, head included.
+/// Size of a release record, including its head.
 const RELEASE_RECORD_BYTES: usize = RECORD_HEAD_BYTES + 8;
 
-/// Entries of one group that are written again further on.
+/// Entries of one group that are being copied forward from an old segment.
 pub(super) struct Copies {
     pub group: GroupId,
     pub entries: Vec<Entry>,
@@ -40,7 +40,7 @@ pub(super) fn create(
         let found = "a WAL segment";
         return Err(StorageError::corrupt(dir.join(name), 0, "a directory without a WAL", found));
     }
-    let mut spares = Spares::found(&*disk, dir, &names, options)?;
+    let mut spares = Spares::discover(&*disk, dir, &names, options)?;
     spares.prepare_first(&*disk)?;
     let header = Header {
         identity,
@@ -70,13 +70,14 @@ pub(super) fn create(
     })
 }
 
-/// How long a segment must be for its header, a first batch of at most `need` bytes, and a seal.
+/// Returns the length for a new segment: the configured size, or more if its header, a first batch
+/// of `need` bytes and a seal require it.
 pub(super) fn segment_length(options: WalOptions, groups: usize, need: u64) -> u64 {
     let least = Header::bytes_for(groups) + need + SEAL_BATCH_BYTES;
     options.segment_bytes.max(least)
 }
 
-/// A segment with this header, durable under its name.
+/// Creates a segment with `header`, and makes both the header and the file name durable.
 fn start_segment(
     disk: &dyn Disk,
     dir: &Path,
@@ -87,11 +88,11 @@ fn start_segment(
     let (temporary, file) = spares.take(disk, header.length)?;
     file.write_at(&[&header.encode()], 0)?;
     file.sync_data()?;
-    give_name(disk, dir, &temporary, header)
+    rename_to_segment(disk, dir, &temporary, header)
 }
 
-/// The file at `temporary`, which begins with this header, becomes the segment it speaks of.
-pub(super) fn give_name(
+/// Durably renames the file at `temporary`, which begins with `header`, to its segment name.
+pub(super) fn rename_to_segment(
     disk: &dyn Disk,
     dir: &Path,
     temporary: &Path,
@@ -100,27 +101,31 @@ pub(super) fn give_name(
     let path = dir.join(segment_name(header.sequence));
     disk.rename(temporary, &path)?;
     disk.sync_dir(dir)?;
-    // Opened again so that its errors name the file as it is called now.
+    // Reopen the file so that later errors show its new name.
     let file = disk.open(&path, OpenMode::ReadWrite)?;
     Ok(Segment::new(path, file, header))
 }
 
 impl Wal {
-    /// Writes `batch` after the log's end by one call. It is durable after the next `sync`, and
-    /// until then may vanish as a whole. An empty batch writes nothing.
+    /// Appends `batch` with one write call. The batch is durable after the next `sync`, and until
+    /// then a crash may lose it as a whole. An empty batch writes nothing.
     ///
-    /// Any error poisons the log. A record that contradicts the log (a gap, a trim beyond its
-    /// end) is a broken invariant of the caller and panics.
+    /// Any error poisons the WAL.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a record is inconsistent with its group's Raft log, such as an append with a gap
+    /// or a trim past the end.
     pub fn write(&mut self, batch: &Batch) -> Result<(), StorageError> {
         self.guarded(|wal| match &batch.records[..] {
-            // Upkeep alone is never a reason to write: that is `write_upkeep`'s decision.
+            // Only `write_upkeep` writes a batch that contains nothing but maintenance records.
             [] => Ok(()),
             records => wal.write_with_upkeep(records),
         })
     }
 
-    /// Makes the batch written last durable. An error poisons the log: whether the batch will be
-    /// found by the next `open` is then unknown.
+    /// Makes the last written batch durable. An error poisons the WAL, and it is then unknown
+    /// whether the next `open` will find the batch.
     pub fn sync(&mut self) -> Result<(), StorageError> {
         self.guarded(Wal::try_sync)
     }
@@ -133,23 +138,24 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes `records`, and with them as much upkeep as a batch may carry.
+    /// Writes `records`, together with any pending release record and one chunk of entries to copy
+    /// forward.
     pub(super) fn write_with_upkeep(&mut self, records: &[Record]) -> Result<(), StorageError> {
-        // Rule 1 of the module: never two batches that are not known durable.
+        // Invariant 1 in `wal/mod.rs`: at most one batch is not known to be durable.
         self.try_sync()?;
         let copies = self.next_copies()?;
         self.append(records, &copies)
     }
 
-    /// As `write_with_upkeep` if the disk has room; else `false`, and nothing is written.
-    pub(super) fn write_if_room(&mut self, records: &[Record]) -> Result<bool, StorageError> {
+    /// Like `write_with_upkeep`, but returns false and writes nothing if the disk is too full.
+    pub(super) fn write_if_space(&mut self, records: &[Record]) -> Result<bool, StorageError> {
         self.try_sync()?;
         let mut copies = self.next_copies()?;
-        while !self.make_room(bytes_max(records, &copies))? {
+        while !self.ensure_space(bytes_max(records, &copies))? {
             if std::mem::take(&mut copies).is_empty() {
                 return Ok(false);
             }
-            // The job has passed these entries, so it begins again.
+            // The copy job has already advanced past the dropped entries, so restart it.
             self.copying = None;
             if records.is_empty() {
                 return Ok(false);
@@ -174,8 +180,8 @@ impl Wal {
         if oldest > self.live.oldest() {
             out.put(Kind::Release, GroupId(0), &[oldest]);
         }
-        // The index changes before the disk does; should the disk fail, the log is poisoned and
-        // the index not used again.
+        // The index is updated before the disk. If the write fails, the WAL is poisoned and the
+        // index is not used again.
         let mut sink = Sink { out, groups: &mut self.groups, live: &mut self.live };
         for copied in copies {
             sink.put_copies(copied);
@@ -199,7 +205,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Seals the current segment and begins the next, in which a batch of `need` bytes will fit.
+    /// Seals the current segment and starts the next one, with space for a batch of `need` bytes.
     fn rotate(&mut self, need: u64) -> Result<(), StorageError> {
         self.try_sync()?;
         self.recycle_released()?;
@@ -225,21 +231,21 @@ impl Wal {
     }
 }
 
-/// Says, durably, that nothing follows in `segment`. `number` is the seal's batch number.
+/// Writes and syncs the seal that ends `segment`. `number` is the seal's batch number.
 pub(super) fn write_seal(segment: &mut Segment, number: u64) -> Result<(), StorageError> {
     let (sequence, at) = (segment.sequence, segment.end);
     let mut out = BatchWriter::new(Vec::new(), sequence, segment.seed, at, number);
     out.put(Kind::Seal, GroupId(0), &[sequence + 1]);
     let seal = out.finish();
     assert!(seal.bytes == SEAL_BATCH_BYTES, "a seal of {} bytes", seal.bytes);
-    assert!(at + seal.bytes <= segment.length, "no room was kept for the seal");
+    assert!(at + seal.bytes <= segment.length, "no space was reserved for the seal");
     segment.file.write_at(&seal.slices(), at)?;
     segment.file.sync_data()?;
     segment.end += seal.bytes;
     Ok(())
 }
 
-/// What a batch with these records can take at most.
+/// Returns an upper bound on the size of a batch with these records and copies.
 fn bytes_max(records: &[Record], copies: &[Copies]) -> u64 {
     let words = |count: usize| (RECORD_HEAD_BYTES + count * 8) as u64;
     let record_bytes = |record: &Record| match record {
@@ -260,12 +266,12 @@ fn entries_bytes(entries: &[Entry]) -> u64 {
     (runs + rows) as u64 + data
 }
 
-/// Whether two neighbours of one list go into one record.
+/// Returns true if two adjacent entries can be stored in the same record.
 fn same_run(a: &Entry, b: &Entry) -> bool {
     a.term == b.term && a.index.next() == b.index
 }
 
-/// Where records go: into the batch, and into the index as recovery would put them there.
+/// Encodes records into a batch, and applies them to the index as recovery would.
 struct Sink<'a> {
     out: BatchWriter,
     groups: &'a mut BTreeMap<GroupId, GroupIndex>,
@@ -292,7 +298,7 @@ impl Sink<'_> {
                 };
                 if *index > known.start().0 {
                     self.out.put(Kind::Trim, *group, &[index.0, term.0]);
-                    must(*group, known.trim(*index, *term, self.live));
+                    expect_valid(*group, known.trim(*index, *term, self.live));
                 }
             }
             Record::DropGroup { group } => {
@@ -309,13 +315,13 @@ impl Sink<'_> {
         let log = self.groups.entry(group).or_default();
         if first <= log.last() {
             self.out.put(Kind::Truncate, group, &[first.0]);
-            must(group, log.truncate(first, self.live));
+            expect_valid(group, log.truncate(first, self.live));
         }
         for run in entries.chunk_by(same_run) {
             let first = run[0].index;
             assert!(first.0 + run.len() as u64 <= INDEX_MAX, "group {group}: an index of {first}");
             let slots = self.out.put_run(Kind::Append, group, run);
-            must(group, log.append(first, run[0].term, slots.iter().copied(), self.live));
+            expect_valid(group, log.append(first, run[0].term, slots.iter().copied(), self.live));
         }
     }
 
@@ -324,19 +330,20 @@ impl Sink<'_> {
         for run in copied.entries.chunk_by(same_run) {
             let slots = self.out.put_run(Kind::Kept, copied.group, run);
             for (entry, slot) in run.iter().zip(slots) {
-                must(copied.group, log.keep(entry.index, entry.term, *slot, self.live));
+                expect_valid(copied.group, log.keep(entry.index, entry.term, *slot, self.live));
             }
         }
     }
 }
 
-/// The caller's records continue the log it was given; else its view of the log is wrong.
-fn must(group: GroupId, change: Result<(), &'static str>) {
+/// Panics if the index rejected a change, which means that the caller's view of its Raft log is
+/// wrong.
+fn expect_valid(group: GroupId, change: Result<(), &'static str>) {
     if let Err(what) = change {
         panic!("group {group}: {what}");
     }
 }
 
-// A batch of that size and the header of a million groups still make a segment.
+// The largest batch and a header for a million groups must fit in one segment.
 const _: () = assert!(BATCH_BYTES_MAX + (64 << 20) < SEGMENT_BYTES_MAX);
 const _: () = assert!((ENTRY_DATA_BYTES_MAX as u64) < BATCH_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! Power failures and failing disks.
+//! Tests of power failures and disk errors.
 
 use super::model::Model;
 use super::work::{Mix, random_batch};
@@ -7,15 +7,15 @@ use crate::io::mem_disk::{CrashMode, CrashPlan, Fault, FaultKind, FaultOp};
 use crate::types::StorageError;
 use crate::types::prng::Prng;
 
-/// What a run has been told, for comparison with what a restart finds.
+/// The two states that recovery may find after a crash.
 struct Run {
-    /// After the last batch that was synced.
+    /// The state after the last synced batch.
     synced: Model,
-    /// After the batch that was being written or synced, if there was one.
+    /// The state including the batch that was being written or synced, if any.
     written: Model,
 }
 
-/// Works until the disk fails or `steps` are done.
+/// Writes random batches for `steps` steps. Returns false if the disk failed first.
 fn work(wal: &mut Wal, run: &mut Run, prng: &mut Prng, mix: Mix, steps: u64) -> bool {
     for _ in 0..steps {
         if prng.chance(1, 6) {
@@ -41,7 +41,8 @@ fn work(wal: &mut Wal, run: &mut Run, prng: &mut Prng, mix: Mix, steps: u64) -> 
     true
 }
 
-/// Opens after a crash and settles which of the two allowed outcomes it was.
+/// Opens the WAL after a crash, checks that it holds one of the two allowed states, and updates
+/// `run` to that state.
 fn recover(disk: &MemDisk, options: WalOptions, run: &mut Run, what: &str) -> Wal {
     let (wal, logs) =
         Wal::open(Arc::new(disk.clone()), dir(), options).unwrap_or_else(|e| panic!("{what}: {e}"));
@@ -55,8 +56,8 @@ fn recover(disk: &MemDisk, options: WalOptions, run: &mut Run, what: &str) -> Wa
     wal
 }
 
-/// Crashes in the `crash_after`th operation, again a little later during or after recovery, then
-/// goes on. Returns whether the workload was long enough to reach the first crash.
+/// Crashes in disk operation number `crash_after`, crashes again during or shortly after recovery,
+/// and then continues. Returns false if the workload ended before the first crash.
 fn crash_at(seed: u64, crash_after: u64, options: WalOptions, mix: Mix) -> bool {
     let disk = MemDisk::new(seed ^ crash_after << 32);
     let mut prng = Prng::stream(seed, "wal crash");
@@ -74,7 +75,7 @@ fn crash_at(seed: u64, crash_after: u64, options: WalOptions, mix: Mix) -> bool 
     // A second crash, which may hit recovery itself.
     disk.set_crash_after(prng.between(1, 12));
     if let Ok((mut wal, _)) = Wal::open(Arc::new(disk.clone()), dir(), options) {
-        // Not crashed yet: settle what was found, then run into it.
+        // Recovery finished before the second crash, so record its state and work until the crash.
         let found = Run { synced: found(&wal, &run), written: Model::default() };
         run = Run { written: found.synced.clone(), synced: found.synced };
         work(&mut wal, &mut run, &mut prng, mix, 20);
@@ -88,7 +89,7 @@ fn crash_at(seed: u64, crash_after: u64, options: WalOptions, mix: Mix) -> bool 
     true
 }
 
-/// Which of the two allowed states an open log holds.
+/// Returns whichever of the two allowed states the open WAL holds.
 fn found(wal: &Wal, run: &Run) -> Model {
     for model in [&run.written, &run.synced] {
         let logs: Vec<_> = wal.groups.keys().map(|id| wal.group_log(*id).unwrap()).collect();
@@ -124,8 +125,8 @@ fn a_crash_at_any_operation_with_large_batches_and_without_spares() {
     }
 }
 
-/// A process works until it is killed in its `op`th operation; the cache keeps what it wrote. None
-/// where the work ends before that.
+/// Runs a workload and kills the process in disk operation number `op`, keeping the page cache.
+/// Returns `None` if the workload ends first.
 fn killed_in(op: u64, seed: u64, options: WalOptions, mix: Mix) -> Option<(MemDisk, Run, Prng)> {
     let disk = MemDisk::new(op);
     let mut prng = Prng::stream(seed, "wal kill");
@@ -140,8 +141,8 @@ fn killed_in(op: u64, seed: u64, options: WalOptions, mix: Mix) -> Option<(MemDi
     Some((disk, run, prng))
 }
 
-/// The process is killed in some operation and keeps what the cache holds; it starts again, and
-/// then the power fails. What it found at its start must still be there.
+/// The process is killed with the page cache intact and restarts, and then the power fails.
+/// Everything that the restart recovered must survive.
 #[test]
 fn what_a_restarted_process_found_survives_a_power_failure() {
     let options = WalOptions { segment_bytes: 900, spare_segments: 1 };
@@ -215,7 +216,8 @@ fn old_bytes_of_a_recycled_segment_never_replay() {
     let mut model = Model::default();
     let mut recycled = 0;
     for round in 0..60 {
-        // All batches have one size, so that old ones lie just where new ones would be looked for.
+        // All batches have the same size, so stale ones lie exactly where recovery looks for the
+        // next batch.
         let index = round + 1;
         let mut records = vec![append(1, vec![entry(1, index, vec![round as u8; 200])])];
         if round > 0 {
@@ -236,7 +238,7 @@ fn old_bytes_of_a_recycled_segment_never_replay() {
 }
 
 #[test]
-fn a_failed_write_or_sync_is_the_last_word() {
+fn a_failed_write_or_sync_poisons_the_wal() {
     for (op, kind) in [
         (FaultOp::Write, FaultKind::Io),
         (FaultOp::Write, FaultKind::NoSpace),
@@ -270,7 +272,7 @@ fn a_full_disk_stops_preparing_but_not_writing() {
     }
     assert_eq!(disk.files().len(), 1, "what was begun is given back");
     put(&mut wal, vec![append(1, vec![entry(1, 1, vec![7; 40 << 10])])]);
-    // The segment is full now, and there is no room for another: that is an error.
+    // The segment is full and the disk has no space for another, so the write fails.
     let batch = Batch { records: vec![append(1, vec![entry(1, 2, vec![7; 40 << 10])])] };
     assert!(wal.write(&batch).unwrap_err().is_no_space());
     assert!(matches!(wal.write(&batch), Err(StorageError::Poisoned { .. })));
@@ -291,7 +293,7 @@ fn what_a_failed_sync_left_in_the_cache_is_not_relied_on() {
     disk.inject(Fault::next(FaultOp::Sync, FaultKind::Io));
     assert!(wal.sync().is_err());
     drop(wal);
-    // The process is started again; the machine, and with it the cache, was never down.
+    // Restart only the process, which keeps the page cache.
     disk.kill_process();
     let (wal, logs) = Wal::open(Arc::new(disk.clone()), dir(), tiny()).unwrap();
     drop(wal);
@@ -300,8 +302,8 @@ fn what_a_failed_sync_left_in_the_cache_is_not_relied_on() {
     assert_eq!(after, logs, "what was found once is found again");
 }
 
-/// A process is killed in some operation, the next one's start meets an error of the disk, and the
-/// one after that finds what they left in the cache. Then the power fails.
+/// A process is killed, the next start fails with a disk error, and a third start recovers what
+/// both left in the page cache. That state must survive a power failure.
 #[test]
 fn what_a_start_finds_behind_a_failed_start_survives_a_power_failure() {
     let options = WalOptions { segment_bytes: 900, spare_segments: 1 };

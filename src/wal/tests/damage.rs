@@ -1,11 +1,13 @@
-//! Rot, lost files and foreign files: told apart, named, and never served.
+//! Tests that bit rot, missing files and foreign files are detected and located, and that bad data
+//! is never returned.
 
 use super::model::Model;
 use super::*;
 use crate::types::StorageError;
 use std::path::PathBuf;
 
-/// A log of several segments, all needed; with the model before and after its last batch.
+/// Returns a disk with a WAL of several live segments, and the models before and after its last
+/// batch.
 fn several_segments() -> (MemDisk, Model, Model) {
     let disk = MemDisk::new(1);
     let mut wal = create(&disk, tiny());
@@ -39,7 +41,7 @@ fn open_error(disk: &MemDisk) -> StorageError {
     }
 }
 
-/// The file and offset that the error names.
+/// Expects opening to fail with a corruption error, and returns the error's file and offset.
 fn corrupt(disk: &MemDisk) -> (PathBuf, u64) {
     match open_error(disk) {
         StorageError::Corrupt { path, offset, found, .. } => {
@@ -102,18 +104,18 @@ fn damage_before_a_later_batch_is_refused_where_it_is() {
     copy.flip_bit(segment(1), (ends[1] + 300) * 8);
     copy.flip_bit(segment(1), (ends[2] + 300) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // In the last batch it cannot be told from a torn tail.
+    // Corruption of the last batch is indistinguishable from a torn tail.
     disk.flip_bit(segment(1), (ends[2] + 300) * 8);
     let (_, logs) = Wal::open(Arc::new(disk), dir(), options).unwrap();
     assert_eq!(logs[&group(1)].last, LogIndex(2));
 }
 
 #[test]
-fn damage_at_the_end_of_an_older_segment_has_no_excuse() {
+fn damage_at_the_end_of_an_older_segment_is_corruption() {
     let (disk, ..) = several_segments();
     let wal = Wal::open(Arc::new(disk.fork()), dir(), tiny()).unwrap().0;
     let used = wal.segments()[1].used;
-    // The seal itself, and the batch before it.
+    // Damage the seal, and then the batch before it.
     for back in [4, 80] {
         let copy = disk.fork();
         copy.flip_bit(segment(2), (used - back) * 8);
@@ -133,11 +135,11 @@ fn a_lost_seal_is_damage_once_the_next_segment_is_in_use() {
     let copy = disk.fork();
     copy.flip_bit(segment(1), (seal + 30) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // Even if all that is left of the batch behind it is its head.
+    // This holds even if only the head of the next segment's first batch is intact.
     let start = Wal::open(Arc::new(disk.fork()), dir(), tiny()).unwrap().0.segments[1].start;
     copy.flip_bit(segment(2), (start + 60) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // Without it, the rotation was cut short.
+    // Without that head, the state looks like an interrupted rotation.
     copy.flip_bit(segment(2), start * 8);
     let (wal, logs) = Wal::open(Arc::new(copy.clone()), dir(), tiny()).unwrap();
     assert_eq!(logs[&group(1)].last.0 as usize, logs[&group(1)].tail.len());

@@ -1,4 +1,5 @@
-//! The log against a Vec per group, under random work, crashes, faults and rot.
+//! Tests of the WAL against a model with one `Vec` per group, under random workloads, crashes, disk
+//! errors and bit rot.
 
 mod crash;
 mod damage;

@@ -1,4 +1,4 @@
-//! What a log should hold: a Vec per group.
+//! A model of the WAL's contents, with one `Vec` of entries per group.
 
 use crate::types::{Entry, GroupId, HardState, LogIndex, Term};
 use crate::wal::{Batch, GroupLog, Record, Wal};
@@ -82,7 +82,7 @@ impl Model {
         self.groups.iter().map(|(id, g)| (*id, log(g))).collect()
     }
 
-    /// Reads every entry back, whole logs and in small pieces.
+    /// Checks that every entry reads back correctly, both as whole logs and in small chunks.
     pub fn check_reads(&self, wal: &Wal) {
         for (id, log) in &self.groups {
             let first = log.start.0.next();

@@ -1,4 +1,4 @@
-//! What is reported as a torn tail, and what is not.
+//! Tests of which data is reported as a torn tail.
 
 use super::*;
 use crate::wal::TornTail;
@@ -24,7 +24,7 @@ fn a_damaged_last_batch_is_measured_and_stale_records_are_not() {
         if wal.current().sequence == sequence {
             let contents = disk.contents(&path).unwrap();
             over_stale_records += u32::from(contents[end as usize..].iter().any(|byte| *byte != 0));
-            // In the batch's head, and in its entry.
+            // Damage the batch's head, and then its entry.
             for byte in [before + 9, before + 80] {
                 let damaged = disk.fork();
                 damaged.flip_bit(&path, byte * 8);

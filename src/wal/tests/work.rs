@@ -1,4 +1,4 @@
-//! Random work without crashes.
+//! Tests of the WAL without crashes, with fixed and random workloads.
 
 use super::model::{Model, ModelGroup};
 use super::*;
@@ -7,16 +7,16 @@ use crate::wal::GroupLog;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// What a workload looks like.
+/// The parameters of a random workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
     pub groups: u64,
     pub data_bytes_max: u64,
-    /// Of 100 records, how many trim or restart a log.
+    /// Percentage of records that trim or restart a Raft log.
     pub trims: u64,
 }
 
-/// A batch that continues the log of `model`.
+/// Returns a random batch that is valid after the state in `model`.
 pub fn random_batch(prng: &mut Prng, mix: Mix, model: &Model) -> Batch {
     let mut after = model.clone();
     let mut records = Vec::new();
@@ -246,7 +246,7 @@ fn a_slow_group_does_not_hold_the_log() {
             assert_eq!(wal.read(group(7), LogIndex(1), LogIndex(10), 1 << 20).unwrap(), slow);
         }
     }
-    // The copies are entries like any other: they can be replaced and trimmed.
+    // Entries that were copied forward can be replaced and trimmed like any others.
     put(&mut wal, vec![append(7, vec![entry(9, 8, vec![99])]), trim(7, 2, 1)]);
     let (_, logs) = reopen(&disk, tiny());
     let log = &logs[&group(7)];
