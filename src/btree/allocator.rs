@@ -1,16 +1,20 @@
-//! Which pages are taken.
+//! The page allocator and its free-space map.
 //!
-//! One bit per page, in chunks of one page each; an index extent lists the chunks. Chunks are
-//! copied on write like everything else: a checkpoint writes those whose bits have changed, and
-//! the index. The bits that a checkpoint stores include the chunks and the index themselves.
+//! On disk the map has one bit per page. It is split into chunks of one page each, which an index
+//! extent lists. Chunks are copied on write like all other pages: a checkpoint writes the changed
+//! chunks and the index. The stored bits also cover the pages of the chunks and the index.
 //!
-//! In memory three bits per page: *used* by the newest state, *held* (free, but the older meta or
-//! a view may still need it), *loose* (used, but by a bulk loader whose tree is in no checkpoint
-//! yet, so that a restart finds it free). A page can be handed out when it is neither used nor
-//! held. What checkpoint `f` freed stays held until checkpoint `f + 1` is durable, so that
-//! neither meta needs it, and until no view of an epoch before `f` lives.
+//! In memory there are three bits per page:
+//! - *used*: the newest state uses the page;
+//! - *held*: the page is free, but the older meta or a view may still need it;
+//! - *loose*: the page is used by a bulk-loaded tree that is in no checkpoint yet, so a restart
+//!   finds it free.
 //!
-//! The map is read when the first page is asked for: 32 KiB per GiB of file.
+//! A page can be allocated if it is neither used nor held. A page freed by checkpoint `f` stays
+//! held until checkpoint `f + 1` is durable, so that neither meta needs it, and until no view from
+//! an epoch before `f` remains.
+//!
+//! The map takes 32 KiB per GiB of file, and is read at the first allocation.
 
 use super::meta::{META_PAGES, Meta};
 use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, u32_at};
@@ -21,19 +25,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Weak};
 
-/// Pages that one chunk of the map covers: about 127 MiB.
+/// Number of pages that one chunk of the map covers, about 127 MiB.
 pub(super) const CHUNK_PAGES: u64 = ((PAGE_BYTES - HEADER_BYTES) * 8) as u64;
 const CHUNK_MAGIC: u8 = 0xc5;
 const INDEX_MAGIC: u8 = 0xd1;
-/// Below a quarter of free pages, holes shorter than this are left to grow: checkpoints write
-/// in long runs. Above it every hole is used, so that the file does not grow for nothing.
+/// While at most a quarter of the file is free, holes shorter than this many pages are skipped, so
+/// that checkpoints write long runs. With more free space every hole is used, so that the file does
+/// not grow needlessly.
 const HOLE_PAGES_MIN: u64 = 8;
-/// The same from so many free pages on, 256 MiB: a quarter of a large file would be moved again to shorten it.
+/// With more than this many free pages (256 MiB), every hole is used whatever the file's size.
+/// Otherwise a quarter of a large file would have to be moved again to shrink it.
 const HOLES_PAGES_MAX: u64 = 1 << 16;
-/// A free tail is given back from this size on, so that the file's length does not flutter.
+/// Minimum number of free pages at the end of the file before it is truncated, so that its length
+/// does not oscillate.
 const TAIL_PAGES_MIN: u64 = if cfg!(any(test, fuzzing)) { 4 } else { 256 };
 
-/// A set of pages.
+/// A set of page numbers, as a bitmap.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bits(Vec<u64>);
 
@@ -41,7 +48,7 @@ impl Bits {
     pub fn get(&self, page: u64) -> bool {
         self.0.get((page / 64) as usize).is_some_and(|word| word >> (page % 64) & 1 != 0)
     }
-    /// Sets or clears; returns whether that changed something.
+    /// Sets or clears the bit of `page`. Returns true if it changed.
     pub fn set(&mut self, page: u64, value: bool) -> bool {
         let index = (page / 64) as usize;
         if index >= self.0.len() {
@@ -58,7 +65,7 @@ impl Bits {
     pub fn word(&self, index: usize) -> u64 {
         self.0.get(index).copied().unwrap_or(0)
     }
-    /// One after the highest page of the set.
+    /// Returns one past the highest page in the set, or 0 if the set is empty.
     pub fn top(&self) -> u64 {
         let last = self.0.iter().rposition(|word| *word != 0);
         last.map_or(0, |i| i as u64 * 64 + 64 - u64::from(self.0[i].leading_zeros()))
@@ -70,22 +77,24 @@ impl Bits {
 
 #[derive(Debug)]
 pub(super) struct Space {
-    /// The checkpoints to read the map from, until it has been read.
+    /// The newest and the older meta, from which the map must be read. `None` once it has been
+    /// read.
     source: Option<(Meta, Option<Meta>)>,
     used: Bits,
     held: Bits,
     loose: Bits,
     /// Length of the file, in pages.
     pages: u64,
-    /// Pages neither used nor held.
+    /// Number of pages that are neither used nor held.
     free: u64,
-    /// Where the search for free pages goes on.
+    /// The page at which the next search for free pages starts.
     next: u64,
-    /// While the file is being packed: from this page on it is to become empty.
+    /// While the file is being packed, the first page of the tail that is to be emptied.
     packed: Option<u64>,
-    /// The disk is short of space: every hole is used before the file grows.
+    /// Set while the disk is short of space, so that every hole is used before the file grows.
     tight: bool,
-    /// What each checkpoint freed and is still held: (checkpoint, extents), oldest first.
+    /// Each checkpoint's number with the extents that it freed and that are still held, oldest
+    /// first.
     deferred: VecDeque<(u64, Vec<(u64, u32)>)>,
     chunks: Vec<Option<PageRef>>,
     index: Option<PageRef>,
@@ -93,9 +102,9 @@ pub(super) struct Space {
     dirty: BTreeSet<usize>,
 }
 
-/// The map as a checkpoint stores it.
+/// The encoded free-space map of one checkpoint.
 pub(super) struct Sealed {
-    /// Pages to write, each extent with its first page.
+    /// The extents to write, each with its first page number.
     pub images: Vec<(u64, Vec<u8>)>,
     pub index: Option<PageRef>,
     pub chunks: u64,
@@ -104,7 +113,7 @@ pub(super) struct Sealed {
 }
 
 impl Space {
-    /// The map of a file of `pages` pages whose newest checkpoint is `newest`.
+    /// Returns an allocator for a file of `pages` pages whose map has not been read yet.
     pub fn unread(newest: Meta, older: Option<Meta>, pages: u64) -> Space {
         Space {
             source: Some((newest, older)),
@@ -123,7 +132,7 @@ impl Space {
         }
     }
 
-    /// Reads the map if nobody has yet.
+    /// Reads the map from the file, unless that has been done.
     pub fn ensure_read(&mut self, pager: &Pager) -> Result<(), StorageError> {
         let Some((newest, older)) = &self.source else { return Ok(()) };
         let mut map = StoredMap::read(pager, newest)?;
@@ -162,18 +171,20 @@ impl Space {
         !self.used.get(page) && !self.held.get(page)
     }
 
-    /// Search from the beginning of the file again: low pages first, so that the tail empties.
+    /// Restarts the search at the beginning of the file. Preferring low pages lets the tail become
+    /// empty.
     pub fn rewind(&mut self) {
         self.next = META_PAGES;
     }
 
-    /// Every hole is used and every free tail given back, while what lies beyond `page` is moved in
-    /// front of it; `None` ends that.
+    /// Starts packing, or ends it with `None`. While data beyond `page` is moved to lower pages,
+    /// every hole is used and any free tail is truncated.
     pub fn pack(&mut self, page: Option<u64>) {
         self.packed = page;
     }
 
-    /// Takes `pages` contiguous pages, after the last ones taken if possible.
+    /// Allocates `pages` contiguous pages, directly after the previous allocation if possible.
+    /// Returns the first page.
     pub fn allocate(&mut self, pages: u32) -> u64 {
         assert!(self.source.is_none(), "a page is asked for before the map is read");
         let want = u64::from(pages);
@@ -187,19 +198,21 @@ impl Space {
             self.pages = start + want;
         }
         self.free -= want;
-        // A long extent may have skipped holes that the next nodes fit into.
+        // When space is tight, do not advance past a long extent, which may have skipped holes that
+        // later nodes fit into.
         if !self.tight || want <= 2 {
             self.next = start + want;
         }
         start
     }
 
-    /// Returns the previous setting.
+    /// Sets whether disk space is tight, and returns the previous setting.
     pub fn set_tight(&mut self, tight: bool) -> bool {
         std::mem::replace(&mut self.tight, tight)
     }
 
-    /// The length of the file in pages after extents of these sizes have been allocated in this order.
+    /// Returns the length in pages that the file would have after allocating extents of these sizes
+    /// in this order.
     pub fn forecast(&self, extents: impl Iterator<Item = u32>) -> u64 {
         let mut copy = Space {
             source: None,
@@ -215,7 +228,8 @@ impl Space {
         copy.pages
     }
 
-    /// Pages that are free, and held pages that no view needs (`oldest` as in `release`). `None` until the map is read.
+    /// Returns the number of free pages, and of held pages that no view needs, or `None` if the map
+    /// has not been read. `oldest` is the oldest epoch with a live view.
     pub fn reusable(&self, oldest: u64) -> Option<(u64, u64)> {
         let unpinned = self.deferred.iter().take_while(|(freed_by, _)| *freed_by <= oldest);
         let releasable = unpinned.flat_map(|(_, extents)| extents).map(|it| u64::from(it.1));
@@ -240,14 +254,14 @@ impl Space {
                 }
             }
             let run = self.run_at(page, hole);
-            // A hole that reaches the end of the file has no end.
+            // A hole at the end of the file is always large enough, because the file can grow.
             if run >= hole || (run > 0 && page + run >= self.pages) {
                 return page;
             }
             page += run + 1;
         }
-        // The cursor may stand behind holes that are good enough, but the next checkpoint will
-        // come to them: appending keeps this one's writes in order.
+        // There may be suitable holes before the cursor, but the next checkpoint will use them.
+        // Appending keeps this checkpoint's writes sequential.
         let mut end = self.pages;
         while end > self.next.max(META_PAGES) && self.is_free(end - 1) {
             end -= 1;
@@ -255,7 +269,7 @@ impl Space {
         end
     }
 
-    /// Free pages from `page` on inside the file, at most `limit`.
+    /// Counts the consecutive free pages from `page` on within the file, up to `limit`.
     fn run_at(&self, page: u64, limit: u64) -> u64 {
         let mut run = 0;
         while run < limit && page + run < self.pages && self.is_free(page + run) {
@@ -274,7 +288,7 @@ impl Space {
         self.pages
     }
 
-    /// Pages of a loader: not part of what the next checkpoint stores.
+    /// Marks pages as belonging to a bulk loader, so that checkpoints store them as free.
     pub fn set_loose(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is loose but not used");
@@ -282,17 +296,17 @@ impl Space {
         }
     }
 
-    /// Loose pages that are part of a checkpoint from now on.
+    /// Makes loose pages part of the checkpoint being written.
     pub fn own(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
-            // Those that the tree has replaced in the meantime are not loose any more.
+            // Pages that the tree has replaced in the meantime are no longer loose.
             if self.loose.set(page, false) {
                 self.dirty.insert((page / CHUNK_PAGES) as usize);
             }
         }
     }
 
-    /// Gives back those of the pages that are still loose.
+    /// Frees those pages in the range that are still loose.
     pub fn discard(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             if self.loose.get(page) {
@@ -301,7 +315,7 @@ impl Space {
         }
     }
 
-    /// Gives back pages that no meta and no view has ever known.
+    /// Frees pages immediately. No meta or view may ever have referenced them.
     pub fn free_now(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is freed twice");
@@ -311,7 +325,7 @@ impl Space {
         }
     }
 
-    /// `checkpoint` does without these pages; they stay held until `release`.
+    /// Records that `checkpoint` no longer uses these pages. They stay held until `release`.
     pub fn defer(&mut self, checkpoint: u64, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is freed twice");
@@ -325,8 +339,8 @@ impl Space {
         }
     }
 
-    /// Frees what checkpoints up to `checkpoint` did without, as far as no view of an epoch
-    /// before them is left (`oldest` is the oldest with a view).
+    /// Releases the held pages that were freed by checkpoints up to `checkpoint`, unless a view
+    /// from an earlier epoch may still read them. `oldest` is the oldest epoch with a live view.
     pub fn release(&mut self, checkpoint: u64, oldest: u64) {
         while let Some((freed_by, _)) = self.deferred.front() {
             if *freed_by > checkpoint || *freed_by > oldest {
@@ -343,8 +357,8 @@ impl Space {
         }
     }
 
-    /// Where the part of the file begins that should become empty, if so much is free that it
-    /// can: what the store itself keeps there moves with the next checkpoint.
+    /// Returns the first page of the tail that should be emptied, if the file is being packed or is
+    /// mostly free. The next checkpoint moves catalogue and map pages out of that tail.
     pub fn tail_start(&self) -> Option<u64> {
         if let Some(page) = self.packed {
             return (self.source.is_none() && page < self.pages).then_some(page);
@@ -353,7 +367,8 @@ impl Space {
         (mostly_free && self.pages > 2 * TAIL_PAGES_MIN).then_some(self.pages / 2)
     }
 
-    /// The new length in pages when the file's tail is free.
+    /// Drops the free pages at the end of the file, if there are enough. Returns the new length in
+    /// pages, to which the caller must truncate the file.
     pub fn trim(&mut self) -> Option<u64> {
         let top = self.used.top().max(self.held.top()).max(META_PAGES);
         let least = if self.packed.is_some() { 1 } else { TAIL_PAGES_MIN };
@@ -365,7 +380,7 @@ impl Space {
         Some(top)
     }
 
-    /// Gives every changed chunk and the index new pages, and encodes them as `checkpoint`'s.
+    /// Allocates new pages for the changed chunks and the index, and encodes them for `checkpoint`.
     pub fn seal(&mut self, checkpoint: u64) -> Sealed {
         let mut placed: BTreeMap<usize, u64> = BTreeMap::new();
         let mut index_at: Option<(u64, u32)> = None;
@@ -374,11 +389,12 @@ impl Space {
             let chunks = self.chunks.iter().enumerate().filter(|(_, at)| is_there(at));
             self.dirty.extend(chunks.map(|(chunk, _)| chunk));
             if is_there(&self.index) {
-                // Its own bits are in some chunk, which brings the index with it.
+                // Rewriting any chunk also rewrites the index, which moves it.
                 self.dirty.insert(0);
             }
         }
-        // Taking and freeing pages for the map changes the map: go on until nothing new is dirty.
+        // Allocating and freeing the map's own pages changes the map, so repeat until no more
+        // chunks become dirty.
         loop {
             let count = (self.stored_top().div_ceil(CHUNK_PAGES) as usize).max(1);
             while self.chunks.len() > count {
@@ -386,7 +402,8 @@ impl Space {
                 if let Some(old) = self.chunks.pop().flatten() {
                     self.defer(checkpoint, old.page, old.pages);
                 }
-                // What was freed meanwhile may have been all that needed it.
+                // An earlier pass may have allocated a page for this chunk, which the pages freed
+                // since then have made unnecessary.
                 if let Some(page) = placed.remove(&gone) {
                     self.free_now(page, 1);
                 }
@@ -449,10 +466,12 @@ impl Space {
 
     fn sealed(&self, images: Vec<(u64, Vec<u8>)>) -> Sealed {
         let (used, held) = (self.used.count(), self.held.count());
-        // Every page of the file is used, held, or free; and what is held has somebody to free it.
+        // Every page is used, held or free, and every held page is in a deferred extent that will
+        // release it.
         assert_eq!(used + held + self.free, self.pages, "pages used, held and free");
         let deferred = self.deferred.iter().flat_map(|(_, extents)| extents);
-        // Under an old view these are the extents of many checkpoints.
+        // This is only a debug assertion, because an old view can keep the extents of many
+        // checkpoints deferred.
         let deferred = deferred.map(|(_, pages)| u64::from(*pages));
         debug_assert_eq!(
             held,
@@ -468,7 +487,7 @@ impl Space {
         }
     }
 
-    /// One after the highest page that a checkpoint would store as used.
+    /// Returns one past the highest page that a checkpoint would store as used.
     fn stored_top(&self) -> u64 {
         let word = |index: usize| self.used.word(index) & !self.loose.word(index);
         let last = (0..self.used.0.len()).rfind(|index| word(*index) != 0);
@@ -478,7 +497,7 @@ impl Space {
     fn encode_chunk(&self, chunk: usize, page: u64, checkpoint: u64) -> Vec<u8> {
         let mut image = vec![0; PAGE_BYTES];
         header(&mut image, CHUNK_MAGIC, chunk as u32, page, checkpoint);
-        // A chunk is a whole number of words: 4064 bytes.
+        // A chunk's 4064 bytes of bits are a whole number of words.
         let first = chunk * (PAGE_BYTES - HEADER_BYTES) / 8;
         for (i, out) in image[HEADER_BYTES..].chunks_exact_mut(8).enumerate() {
             let word = self.used.word(first + i) & !self.loose.word(first + i);
@@ -502,7 +521,7 @@ fn header(image: &mut [u8], magic: u8, number: u32, page: u64, checkpoint: u64) 
     image[16..24].copy_from_slice(&checkpoint.to_le_bytes());
 }
 
-/// The map as it is in the file.
+/// The free-space map as read from the file.
 pub(super) struct StoredMap {
     pub used: Bits,
     pub chunks: Vec<Option<PageRef>>,
@@ -519,12 +538,12 @@ impl StoredMap {
             }
             Err(pager.corrupt(at.offset(), format!("{what} {number}"), "invalid data".into()))
         };
-        let room = (image.len() - HEADER_BYTES) / PageRef::BYTES;
-        if meta.chunks > room as u64 {
+        let capacity = (image.len() - HEADER_BYTES) / PageRef::BYTES;
+        if meta.chunks > capacity as u64 {
             let found = format!("{} chunks", meta.chunks);
             return Err(pager.corrupt(
                 index.offset(),
-                format!("at most {room} free-space map chunks"),
+                format!("at most {capacity} free-space map chunks"),
                 found,
             ));
         }
@@ -566,13 +585,13 @@ impl StoredMap {
     }
 }
 
-/// The pages of a bulk loader's tree until a checkpoint owns them. Dropped before that, with the
-/// tree and every view of it, it gives them back.
+/// The pages of a bulk-loaded tree that no checkpoint owns yet. If the tree and all its views are
+/// dropped before a checkpoint owns the pages, they are freed.
 #[derive(Debug)]
 pub(super) struct Loose {
     pub store: Weak<StoreInner>,
     pub extents: Mutex<Vec<(u64, u32)>>,
-    /// Root page and level of what was loaded, once it is complete.
+    /// The root reference and level of the loaded tree, once loading has finished.
     pub root: std::sync::OnceLock<(PageRef, u8)>,
     pub owned: AtomicBool,
 }
@@ -608,7 +627,7 @@ mod tests {
         assert_eq!((space.allocate(2), space.allocate(2), space.pages()), (8, 24, pages));
     }
 
-    /// The map's own pages may be the only ones beyond what a chunk covers.
+    /// Covers the case in which the map's own pages are the only used pages in its last chunk.
     #[test]
     fn a_chunk_that_is_given_up_while_it_is_placed_has_no_page() {
         let at = |page| PageRef { page, checkpoint: 1, crc: 0, pages: 1 };
@@ -625,7 +644,8 @@ mod tests {
         (space.chunks, space.index) = (vec![Some(at(2)), Some(at(3))], Some(at(index)));
         let sealed = space.seal(2);
         assert_eq!((sealed.chunks, sealed.images.len()), (1, 2), "one chunk, and the index");
-        // The metas and these two; the old ones are held for the checkpoint before.
+        // The two metas, the new chunk and the new index are used. The old map pages are held for
+        // the previous checkpoint.
         assert_eq!((sealed.used, sealed.high), (4, 7));
         space.release(2, u64::MAX);
         assert_eq!(space.free, CHUNK_PAGES + 10 - 4);

@@ -1,65 +1,74 @@
-//! A large tree whose values are replaced all over the place, without a page written for each.
+//! An overwrite buffer for a large tree, so that random overwrites do not each cause a page write.
 //!
-//! A replaced value waits in a small second tree, the *buffer*, which readers look at first. Once that is full a
-//! hand goes round it in the order of keys and brings the values home: those of one leaf arrive together, and the
-//! leaf is written once for all of them.
+//! An overwritten value is first stored in a small second tree, the *buffer*, which readers check
+//! first. Once the buffer is full, a sweep cycles through it in key order and merges its values
+//! into the main tree. Values for the same leaf are merged together, so the leaf is written once
+//! for all of them.
 //!
 //! ```text
-//!   buffer        c'      f' g'           m'            ▲ the hand: f' and g' go next
+//!   buffer        c'      f' g'           m'            ▲ the sweep: f' and g' are next
 //!   tree     [a b c d] [e f g h] [i j k l m] [n o]
 //! ```
 //!
-//! Only a live value that replaces a live one waits. So which keys there are, which of them live and how many is the
-//! large tree's business alone. Both trees are in every checkpoint; what waits is never visible as such, and may
-//! differ from member to member.
+//! Only a live value that replaces a live value is buffered. The main tree alone therefore
+//! determines which keys exist, which of them are live, and all counts. Both trees are in every
+//! checkpoint. Readers cannot tell which values are buffered, and that may differ between members.
 
 use super::node::Item;
 use super::tree::{Tree, View};
 use crate::types::StorageError;
 use bytes::Bytes;
 
-/// Values that one put brings home: more than it adds, and too few for it to be felt.
+/// Number of values that one put merges into the main tree. It is more than the put adds to the
+/// buffer, and too few to affect latency.
 const SWEPT_AT_ONCE: u64 = 2;
 
-/// See the module's documentation.
+/// A tree with an overwrite buffer: a small second tree that collects overwrites and merges them in
+/// key order, so that checkpoints write fewer pages. Readers see the two trees as one.
 #[derive(Debug)]
 pub struct Buffered {
     tree: Tree,
     buffer: Tree,
-    /// The most that the buffer may take. It also stays below a quarter of the tree, because a checkpoint may have
-    /// to write all of it. A tree of less than half this size is written whole.
+    /// Maximum size of the buffer in bytes. The buffer is also limited to a quarter of the main
+    /// tree, because a checkpoint may have to write all of it. A main tree of at most half this
+    /// size is not buffered.
     pub buffer_bytes: u64,
-    /// The key at or after which the next values go home.
-    hand: Vec<u8>,
+    /// The key at which the next sweep resumes.
+    sweep_key: Vec<u8>,
 }
 
 impl Buffered {
-    /// Nothing more waits until `buffer_bytes` is set.
+    /// Combines a main tree with its buffer. No further values are buffered until `buffer_bytes` is
+    /// set.
     pub fn new(tree: Tree, buffer: Tree) -> Buffered {
-        Buffered { tree, buffer, buffer_bytes: u64::MAX, hand: Vec::new() }
+        Buffered { tree, buffer, buffer_bytes: u64::MAX, sweep_key: Vec::new() }
     }
 
-    /// The large tree and the buffer, for what is done to any tree: checkpoints, counts.
+    /// Returns the main tree and the buffer, for operations on plain trees such as checkpoints and
+    /// counts.
     pub fn parts(&self) -> [&Tree; 2] {
         [&self.tree, &self.buffer]
     }
+    /// Returns the main tree and the buffer mutably, for example to call `Tree::adopt`.
     pub fn parts_mut(&mut self) -> [&mut Tree; 2] {
         [&mut self.tree, &mut self.buffer]
     }
 
-    /// Both as one tree.
+    /// Returns a view that presents both trees as one.
     pub fn view(&self) -> View {
-        self.tree.view_behind((!self.buffer.is_empty()).then(|| self.buffer.view()))
+        self.tree.view_with_buffer((!self.buffer.is_empty()).then(|| self.buffer.view()))
     }
 
+    /// Looks up `key`, first in the buffer and then in the main tree.
     pub fn get(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
         match self.buffer.get(key)? {
             None => self.tree.get(key),
-            waiting => Ok(waiting),
+            buffered => Ok(buffered),
         }
     }
 
-    /// Inserts or replaces. `was_live` is what `get` says of the key now: every writer has looked already.
+    /// Inserts or replaces an entry. `was_live` must say whether the key is currently live. It is a
+    /// parameter because callers have already looked the key up.
     pub fn put(
         &mut self,
         key: &[u8],
@@ -77,6 +86,7 @@ impl Buffered {
         Ok(())
     }
 
+    /// Removes `key` from both trees.
     pub fn remove(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.buffer.remove(key)?;
         self.tree.remove(key).map(drop)
@@ -84,35 +94,37 @@ impl Buffered {
 
     fn sweep(&mut self) -> Result<(), StorageError> {
         let capacity = self.buffer_bytes.min(self.tree.bytes() / 4);
-        // However small a buffer is meant to be, it takes a page: that may as well hold a few.
+        // Even the smallest buffer takes a page, so let it keep a few values.
         if self.buffer.bytes() <= capacity || self.buffer.len() <= 2 * SWEPT_AT_ONCE {
             return Ok(());
         }
         for _ in 0..SWEPT_AT_ONCE {
-            self.hand = match self.first_from(&self.hand)? {
+            self.sweep_key = match self.first_from(&self.sweep_key)? {
                 Some(key) => key,
                 None => self.first_from(b"")?.unwrap_or_default(),
             };
-            let waiting = self.buffer.remove(&self.hand)?.ok_or_else(|| self.damaged())?;
-            let old = self.tree.put(&self.hand, waiting.value, true)?;
+            let buffered = self.buffer.remove(&self.sweep_key)?.ok_or_else(|| self.damaged())?;
+            let old = self.tree.put(&self.sweep_key, buffered.value, true)?;
             self.expect_live(old)?;
         }
         Ok(())
     }
 
-    /// A copy of the key: with a slice the buffer's leaf would be copied for the next change.
+    /// Returns the first buffered key at or after `key`. It is a copy, because holding a slice
+    /// would force the next change to copy the leaf.
     fn first_from(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let mut cursor = self.buffer.view().cursor();
         cursor.seek(key)?;
         Ok(cursor.next()?.map(|(key, _, _)| key.to_vec()))
     }
 
-    /// Whether every value that waits is live, and has a live one to replace. Reads all of the buffer.
+    /// Checks that every buffered value is live and replaces a live entry of the main tree. Reads
+    /// the whole buffer.
     pub fn verify(&self) -> Result<(), StorageError> {
-        let (mut cursor, mut homes) = (self.buffer.view().cursor_once(), self.tree.view().finder());
+        let (mut cursor, mut main_finder) = (self.buffer.view().cursor_once(), self.tree.view().finder());
         cursor.seek_first()?;
         while let Some((key, _, live)) = cursor.next()? {
-            self.expect_live(homes.get(&key)?.filter(|_| live))?;
+            self.expect_live(main_finder.get(&key)?.filter(|_| live))?;
         }
         Ok(())
     }

@@ -1,17 +1,17 @@
-//! Building a tree from entries that come in order, in bounded memory.
+//! Bulk loading: building a tree from sorted entries, in bounded memory.
 
 use super::allocator::Loose;
 use super::insert::separator;
 use super::node::Root;
 use super::page::{ChildRecord, HEADER_BYTES, PageRef, Slotted};
-use super::store::{Store, rooted};
+use super::store::{Store, stored_root};
 use super::tree::{Tree, TreeKind};
 use super::writer::RunWriter;
 use crate::types::{GroupId, StorageError};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// One node per level that is being filled.
+/// The node that is being filled at one level of the tree.
 #[derive(Debug)]
 struct Level {
     body: Slotted,
@@ -21,9 +21,11 @@ struct Level {
     live: u64,
 }
 
-/// Takes entries in ascending order, writes nodes as they fill, and keeps only the rightmost of
-/// each level. Its pages are nobody's until a checkpoint contains the tree: dropped before that
-/// they are free again, and a crash leaves nothing of them.
+/// Builds a tree from entries in ascending key order. It writes nodes as they fill up, and keeps
+/// only the rightmost node of each level in memory.
+///
+/// The pages belong to no checkpoint until one includes the tree. If the loader or its tree is
+/// dropped before that, or the process crashes, they are free again.
 #[derive(Debug)]
 pub struct BulkLoader {
     store: Store,
@@ -39,7 +41,7 @@ pub struct BulkLoader {
 }
 
 impl Store {
-    /// The same tree in this store, its entries in order and its pages full.
+    /// Copies a tree, which may belong to another store, into this store with fully packed pages.
     pub fn copy(&self, from: &Tree) -> Result<Tree, StorageError> {
         let mut loader = self.bulk_loader(from.group(), from.kind());
         let mut cursor = from.view().cursor();
@@ -74,7 +76,8 @@ impl BulkLoader {
         }
     }
 
-    /// Adds an entry after all others. Keys that do not ascend are damage of their source.
+    /// Appends an entry. Returns a corruption error if `key` is not greater than the previous key,
+    /// since that means the source is damaged.
     pub fn push(&mut self, key: &[u8], value: &[u8], live: bool) -> Result<(), StorageError> {
         if self.entries > 0 && key <= &self.last_key[..] {
             let path = self.store.path();
@@ -101,8 +104,8 @@ impl BulkLoader {
         Ok(())
     }
 
-    /// Writes the node that level `level` is filling, hands it to the level above, and starts
-    /// the next one, whose keys begin at `next`.
+    /// Writes the current node of `level`, adds it to its parent, and starts a new node whose keys
+    /// begin at `next`.
     fn close(&mut self, level: usize, next: Vec<u8>) -> Result<(), StorageError> {
         let shape = self.store.pager().shape;
         let fresh = Level::new(next, shape.max_bytes(level as u8));
@@ -123,7 +126,8 @@ impl BulkLoader {
         }
         let cost = Slotted::cost_of(separator.len(), ChildRecord::BYTES);
         let body = &self.levels[level].body;
-        // Two children at least, whatever their keys weigh: levels must shrink upward.
+        // An inner node gets at least two children, however long their keys are, so that each level
+        // is smaller than the one below.
         if body.len() >= 2 && body.used_bytes() + cost > max {
             self.close(level, separator.clone())?;
         }
@@ -146,7 +150,8 @@ impl BulkLoader {
         Ok(ChildRecord { page, entries: full.entries, live: full.live })
     }
 
-    /// The tree, all of it in the file but durable only with the next checkpoint.
+    /// Writes the remaining nodes and returns the tree. It becomes durable only with the next
+    /// checkpoint that includes it.
     pub fn finish(mut self) -> Result<Tree, StorageError> {
         let mut root = Root::default();
         let mut level = 0;
@@ -178,7 +183,7 @@ impl BulkLoader {
     }
 
     fn root(&self, page: PageRef, level: usize) -> Root {
-        rooted(page, level as u8, (self.entries, self.live), self.pages)
+        stored_root(page, level as u8, (self.entries, self.live), self.pages)
     }
 }
 

@@ -1,8 +1,8 @@
-//! Clean nodes kept in memory, bounded in bytes.
+//! A cache of clean nodes, limited in bytes.
 //!
-//! Sharded by page number so that readers rarely meet at a lock; each shard gives every node a
-//! second chance before it goes (CLOCK). An entry answers only for the exact page reference it
-//! was read under: a page that was reused since is a miss, never a wrong node.
+//! The cache is sharded by page number to reduce lock contention, and each shard evicts with the
+//! CLOCK (second-chance) algorithm. A lookup must match the whole page reference, so a page that
+//! has been reused gives a miss and never a wrong node.
 
 use super::node::Node;
 use super::page::PageRef;
@@ -10,13 +10,13 @@ use crate::types::map::Map;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Enough that a handful of reader threads seldom wait; few enough that a small cache's shards
-/// still hold several nodes each.
+/// Number of shards. It is high enough that a few reader threads rarely contend, and low enough
+/// that each shard of a small cache still holds several nodes.
 const SHARDS: usize = 16;
 
-/// A node of this size is kept however small the cache is.
+/// Nodes up to this size are admitted however small the cache is.
 const ALWAYS_BYTES: usize = 16 << 10;
-/// No node lies there.
+/// A page number that no node has.
 const NO_PAGE: u64 = 0;
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Cache {
     }
 
     fn shard(&self, page: u64) -> &Mutex<Shard> {
-        // Extents are often two pages: fold the higher bits in so that no shard stays empty.
+        // Extents are often two pages long, so mix in the higher bits to use all shards.
         &self.shards[((page ^ (page >> 4) ^ (page >> 9)) % SHARDS as u64) as usize]
     }
 
@@ -77,8 +77,7 @@ impl Cache {
         }
     }
 
-    /// Drops clean nodes until no shard has more than its part of `limit`, unless all together have
-    /// no more than that.
+    /// If the cache exceeds `limit`, evicts nodes until every shard is within its share of `limit`.
     pub fn shrink(&self, limit: usize) {
         if self.bytes() <= limit as u64 {
             return;
@@ -95,14 +94,14 @@ impl Cache {
         }
     }
 
-    /// Adds a clean node and drops others until the shard has no more than its part of `limit`.
+    /// Adds a clean node, and evicts others until its shard is within its share of `limit`.
     pub fn insert(&self, at: PageRef, node: Arc<Node>, limit: usize) {
         let bytes = node.bytes();
-        // One that takes a shard's whole part would push out everything else, and stay.
+        // A node larger than the shard's share would evict everything else and then stay.
         if bytes > (limit / SHARDS).max(ALWAYS_BYTES) {
             return;
         }
-        // Dropping a node may free megabytes: not under the lock.
+        // Dropping a node may free megabytes, so do that after releasing the lock.
         let mut dropped = Vec::new();
         let mut shard = self.shard(at.page).lock().expect("no holder panics");
         let before = shard.bytes;
@@ -128,7 +127,7 @@ impl Cache {
 }
 
 impl Shard {
-    /// The next slot whose second chance is used up, never the one of page `keep`.
+    /// Returns the next slot whose second chance is used up, skipping the slot of page `keep`.
     fn victim(&mut self, keep: u64) -> usize {
         loop {
             self.hand = if self.hand + 1 >= self.slots.len() { 0 } else { self.hand + 1 };

@@ -1,14 +1,15 @@
-//! Which trees there are: a tree of its own, so that a checkpoint writes only what changed.
+//! The store's directory of trees and group metadata. It is a tree itself, so a checkpoint writes
+//! only the parts that changed.
 //!
-//! `T` + group + kind -> where the root is, and what the tree counts and takes; `G` + group -> the group's meta.
-//! Numbers in keys are big-endian. All of it is in memory too: it grows with the number of
-//! groups, not with their data.
+//! The key `T` + group + kind maps to a tree's root reference, entry counts and size. The key `G` +
+//! group maps to the group's metadata. Numbers in keys are big-endian. The whole catalogue is also
+//! kept in memory, since it grows with the number of groups and not with their data.
 
 use super::meta::Meta;
 use super::node::{Node, Root};
 use super::page::{LEVEL_MAX, PageRef, u64_at};
 use super::pager::Pager;
-use super::store::rooted;
+use super::store::stored_root;
 use super::tree::TreeKind;
 use crate::types::{GroupId, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,18 +17,19 @@ use std::sync::atomic::Ordering;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalogue {
-    /// The tree that holds all this.
+    /// The root of the tree that stores the catalogue.
     pub root: Root,
     pub trees: BTreeMap<(GroupId, TreeKind), Root>,
-    /// Never shared: that would take a block of memory more for each.
+    /// Each group's metadata. It is a `Box` because a shared `Bytes` would need an extra allocation
+    /// per group.
     pub metas: BTreeMap<GroupId, Box<[u8]>>,
 }
 
-/// Of the groups whose metas differ between two checkpoints, what the older one has.
+/// The older checkpoint's metadata for each group whose metadata differs between two checkpoints.
 pub(super) type OlderMetas = BTreeMap<GroupId, Option<Box<[u8]>>>;
 
 impl Catalogue {
-    /// What it says of some groups, or of all.
+    /// Returns the part of the catalogue for `groups`, or all of it for `None`.
     pub fn part(&self, groups: Option<&BTreeSet<GroupId>>) -> Catalogue {
         let Some(groups) = groups else { return self.clone() };
         let mut part = Catalogue { root: self.root.clone(), ..Catalogue::default() };
@@ -39,7 +41,7 @@ impl Catalogue {
         part
     }
 
-    /// Puts `new` in the place of its part `old`.
+    /// Replaces `old`, which is a part of this catalogue, with `new`.
     pub fn replace(&mut self, old: &Catalogue, new: Catalogue) {
         for key in old.trees.keys().filter(|key| !new.trees.contains_key(key)) {
             self.trees.remove(key);
@@ -48,7 +50,7 @@ impl Catalogue {
             self.metas.remove(group);
         }
         self.trees.extend(new.trees);
-        // Those that are equal stay where they are in memory.
+        // Unchanged metadata keeps its existing allocation.
         self.metas.extend(
             new.metas.into_iter().filter(|(group, meta)| old.metas.get(group) != Some(meta)),
         );
@@ -77,7 +79,7 @@ pub(super) fn encode_root(page: PageRef, root: &Root) -> Vec<u8> {
     page.encode(&mut out);
     out[24..32].copy_from_slice(&root.entries.to_le_bytes());
     out[32..40].copy_from_slice(&root.live.to_le_bytes());
-    // The level has the first byte.
+    // The level takes the first byte, and the page count the other seven.
     let pages = u64::try_from(root.pages).unwrap_or(0).min(u64::MAX >> 8);
     out[40..48].copy_from_slice(&(pages << 8 | u64::from(root.level)).to_le_bytes());
     out
@@ -89,10 +91,10 @@ fn decode_root(bytes: &[u8]) -> Option<Root> {
     }
     let level = Some(bytes[40]).filter(|level| *level <= LEVEL_MAX)?;
     let pages = (u64_at(bytes, 40) >> 8) as i64;
-    Some(rooted(PageRef::decode(bytes), level, (u64_at(bytes, 24), u64_at(bytes, 32)), pages))
+    Some(stored_root(PageRef::decode(bytes), level, (u64_at(bytes, 24), u64_at(bytes, 32)), pages))
 }
 
-/// The root page and level that a catalogue entry refers to, if it is a tree's.
+/// Returns the root reference and level from a catalogue entry, if the entry describes a tree.
 #[cfg(any(test, feature = "inside"))]
 pub(super) fn reference(key: &[u8], value: &[u8]) -> Option<(PageRef, u8)> {
     let root = decode_root(value).filter(|_| key.first() == Some(&b'T'))?;
@@ -103,22 +105,22 @@ fn group_of(bytes: &[u8]) -> GroupId {
     GroupId(u64::from_be_bytes(bytes[..8].try_into().expect("eight bytes")))
 }
 
-/// The catalogue tree that `meta` points at.
+/// Returns the root of the catalogue tree that `meta` references.
 pub(super) fn root_of(meta: &Meta) -> Root {
     match meta.catalogue {
-        Some(page) => rooted(page, meta.catalogue_level, (meta.catalogue_entries, 0), 0),
+        Some(page) => stored_root(page, meta.catalogue_level, (meta.catalogue_entries, 0), 0),
         None => Root::default(),
     }
 }
 
 pub(super) fn read(pager: &Pager, meta: &Meta) -> Result<Catalogue, StorageError> {
     let mut catalogue = Catalogue { root: root_of(meta), ..Catalogue::default() };
-    // Each page is reached once: a file that says otherwise is not ours.
+    // A valid tree references each page once, so the file's length limits the walk.
     let mut pages_left = pager.file_pages.load(Ordering::Acquire);
     if let Some(page) = meta.catalogue {
         read_below(pager, &page, meta.catalogue_level, &mut pages_left, &mut catalogue)?;
     }
-    // Maps that were filled in order are half empty.
+    // Rebuild the maps, because inserting keys in order leaves their nodes half empty.
     catalogue.trees = catalogue.trees.into_iter().collect();
     catalogue.metas = catalogue.metas.into_iter().collect();
     Ok(catalogue)
@@ -173,16 +175,16 @@ mod tests {
     #[test]
     fn a_root_from_before_pages_were_counted_is_read() {
         let page = PageRef { page: 7, checkpoint: 3, crc: 9, pages: 1 };
-        let root = rooted(page, 2, (40, 30), 70_000);
+        let root = stored_root(page, 2, (40, 30), 70_000);
         let mut bytes = encode_root(page, &root);
-        let told = |bytes: &[u8]| {
+        let decoded = |bytes: &[u8]| {
             decode_root(bytes)
                 .map(|root| (root.page(), root.level, root.entries, root.live, root.pages))
         };
-        assert_eq!(told(&bytes), Some((Some(page), 2, 40, 30, 70_000)));
+        assert_eq!(decoded(&bytes), Some((Some(page), 2, 40, 30, 70_000)));
         bytes[41..].fill(0);
-        assert_eq!(told(&bytes), Some((Some(page), 2, 40, 30, 0)));
+        assert_eq!(decoded(&bytes), Some((Some(page), 2, 40, 30, 0)));
         bytes[40] = LEVEL_MAX + 1;
-        assert_eq!(told(&bytes), None);
+        assert_eq!(decoded(&bytes), None);
     }
 }

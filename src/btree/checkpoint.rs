@@ -1,23 +1,24 @@
-//! Making a set of views durable, in small steps, while their writers go on.
+//! Checkpoints, which make a set of views durable in small steps while the writers continue.
 //!
 //! ```text
-//! compare            which trees differ from those of the last checkpoint
-//! per changed tree   write its dirty nodes, children first, in long runs
-//!                    find what the stored tree had and the new one has not: freed
-//! trees not listed   everything they had: freed
-//! catalogue          put the new roots and metas, write and free in the same way
+//! compare            find the trees that differ from the last checkpoint
+//! per changed tree   write its dirty nodes, children first, in long runs;
+//!                    free the pages that only the stored tree had
+//! trees not listed   free all their pages
+//! catalogue          put the new roots and metas, then write and free in the same way
 //! free-space map     write the chunks that changed, and their index
-//! sync               everything the new meta refers to is durable
-//! meta, sync         the new meta is durable: this is the moment
-//! publish, trim      release what nobody needs now; cut a free tail off the file
+//! sync               everything that the new meta references is durable
+//! meta, sync         the new meta is durable: this is the commit point
+//! publish, trim      release pages that are no longer needed; truncate a free tail
 //! ```
 //!
-//! What is freed is found by comparing the two trees, not by writers keeping lists: a subtree
-//! that the new tree refers to by the same page is not entered, so the walk reads only the old
-//! inner nodes that have been replaced. It holds for any pair of trees, whoever made them.
+//! Freed pages are found by comparing the old and the new tree, so writers keep no free lists. The
+//! comparison skips any subtree that both trees reference by the same page, so it reads only the
+//! old inner nodes that were replaced. It is correct for any pair of trees, however they were
+//! built.
 //!
-//! A job that fails, or is dropped before it is done, poisons the store for checkpoints: the
-//! nodes it has written would claim places that no durable state knows.
+//! A job that fails, or is dropped unfinished, poisons the store for further checkpoints, because
+//! the nodes that it has written would reference pages that no durable state owns.
 
 use super::allocator::Loose;
 use super::catalogue::{self, Catalogue};
@@ -27,7 +28,7 @@ use super::meta::Meta;
 use super::node::{Node, Root};
 use super::page::{PAGE_BYTES, PageRef};
 use super::relocate;
-use super::store::{Store, StoreInner, rooted};
+use super::store::{Store, StoreInner, stored_root};
 use super::tree::{TreeKind, View};
 use super::writer::{RunWriter, written_record};
 use crate::types::map::Set;
@@ -37,38 +38,41 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Nodes looked at in one step that does no I/O of its own: a fraction of a millisecond.
+/// Maximum number of nodes processed in one step without I/O, which takes a fraction of a
+/// millisecond.
 const NODES_PER_STEP: usize = 256;
-/// Bytes written between syncs, so that the last sync has little left to wait for and the log,
-/// on the same device, is never behind a long flush.
+/// Bytes written between syncs. Syncing as we go keeps the final sync short, and keeps the WAL on
+/// the same device from waiting behind a long flush.
 const BYTES_PER_SYNC: u64 = 8 << 20;
-/// The same for one that is gentle: about what a batch of the log takes.
+/// Bytes written between syncs in gentle mode, which is about the cost of one WAL batch.
 const GENTLE_BYTES_PER_SYNC: u64 = 224 << 10;
 
-/// A checkpoint on its way. Call `step` until it is `Done`; each step does one bounded piece of
-/// I/O. Lives on any thread.
+/// A checkpoint in progress. Call `step` until it returns `Step::Done`; each step does a limited
+/// amount of I/O. The job can run on any thread. Dropping it unfinished makes all later checkpoints
+/// fail.
 #[derive(Debug)]
 pub struct CheckpointJob {
     store: Store,
     checkpoint: u64,
     format: u32,
     phase: Phase,
-    /// Trees still to write.
+    /// The changed trees that remain to be written.
     waiting: VecDeque<Changed>,
-    /// Trees that the catalogue has and the caller did not list.
+    /// Trees to delete, because the caller did not list them or they are empty.
     dropped: VecDeque<((GroupId, TreeKind), Root)>,
-    /// Of the groups that it is about: as it was, and as it is to be.
+    /// The catalogue entries of the covered groups before this checkpoint. `catalogue` holds their
+    /// new state.
     before: Catalogue,
     catalogue: Catalogue,
     metas: BTreeMap<GroupId, Bytes>,
-    /// Loaders' pages that belong to the forest from this checkpoint on.
+    /// Bulk-loaded pages that this checkpoint takes ownership of.
     loose: Vec<Arc<Loose>>,
     writer: RunWriter,
     unsynced: u64,
     bytes_per_sync: u64,
-    /// What the pages in use were thought to be when the views were taken.
+    /// The store's count of pages in use when the views were taken.
     in_use_before: i64,
-    /// What the caller listed; holds the roots that are being written.
+    /// The views that the caller listed, which keep the trees being written alive.
     trees: Vec<(GroupId, TreeKind, View)>,
     finished: bool,
 }
@@ -93,25 +97,28 @@ enum Phase {
     WriteMeta(Meta),
     SyncMeta(Meta),
     Trim,
-    Over,
+    Finished,
 }
 
-/// What a step says.
+/// The result of `CheckpointJob::step`.
 #[derive(Debug)]
 pub enum Step {
+    /// The checkpoint needs more steps.
     More,
+    /// The checkpoint is durable.
     Done(CheckpointDone),
 }
 
-/// A checkpoint that is durable; for `Tree::adopt`.
+/// The result of a durable checkpoint. Pass it to `Tree::adopt`.
 #[derive(Clone, Debug)]
 pub struct CheckpointDone {
+    /// Bytes that the checkpoint wrote, including its meta page.
     pub written_bytes: u64,
     checkpoint: u64,
 }
 
 impl CheckpointDone {
-    /// Its number, one more than the one before.
+    /// Returns the checkpoint's number, which is one more than the previous checkpoint's.
     pub fn checkpoint(&self) -> u64 {
         self.checkpoint
     }
@@ -126,7 +133,8 @@ impl CheckpointJob {
         let was_busy = store.0.busy.swap(true, Ordering::AcqRel);
         assert!(!was_busy, "two checkpoints at a time");
         let checkpoint = store.checkpoint() + 1;
-        // On a poisoned store the first step says so; its epoch has begun already.
+        // On a poisoned store the failed checkpoint may have begun this epoch already. The first
+        // step reports the error.
         if !store.0.poisoned.load(Ordering::Acquire) {
             store.0.epochs.begin(checkpoint);
         }
@@ -151,7 +159,7 @@ impl CheckpointJob {
         }
     }
 
-    /// Skips to the meta page, which gets the contents of the newest one.
+    /// Turns this job into an empty checkpoint, which only writes a copy of the newest meta.
     pub(super) fn repeating(mut self) -> CheckpointJob {
         let state = self.store.0.state();
         let meta = Meta { format: self.format, checkpoint: self.checkpoint, ..state.meta.clone() };
@@ -162,8 +170,9 @@ impl CheckpointJob {
         self
     }
 
-    /// Finds what has changed. Part of the job, not of `begin_checkpoint`: with thousands of
-    /// trees it takes milliseconds that the caller does not have.
+    /// Finds the changed and deleted trees. This is a step of the job and not part of
+    /// `begin_checkpoint`, because with thousands of trees it would block the caller for
+    /// milliseconds.
     fn compare(&mut self, store: &StoreInner) -> Phase {
         let state = store.state();
         self.before = state.catalogue.part(state.part.as_ref());
@@ -176,11 +185,11 @@ impl CheckpointJob {
             let root = view.root().clone();
             let loaded = view.loose().filter(|from| !from.is_owned());
             if root.child.is_none() {
-                // An empty tree is one that is not there.
+                // An empty tree is stored as no tree at all.
                 unlisted.extend(stored.map(|stored| (key, stored)));
                 let loaded = loaded.and_then(|from| from.root.get());
                 self.dropped
-                    .extend(loaded.map(|(at, level)| (key, rooted(*at, *level, (0, 0), 0))));
+                    .extend(loaded.map(|(at, level)| (key, stored_root(*at, *level, (0, 0), 0))));
             } else if root.page().is_none() || stored.as_ref().and_then(Root::page) != root.page() {
                 let fresh = view.epoch() + 1 >= self.checkpoint;
                 assert!(fresh, "a view from before the last checkpoint is to be the next one");
@@ -195,13 +204,15 @@ impl CheckpointJob {
         Phase::NextTree
     }
 
-    /// Makes the pieces between two syncs short, or long again. Whether the next step ends one.
+    /// Turns gentle mode on or off. In gentle mode the job syncs after fewer bytes, so it delays
+    /// other users of the disk less. Returns true if the next step will be such a sync.
     pub fn set_gentle(&mut self, is_gentle: bool) -> bool {
         self.bytes_per_sync = if is_gentle { GENTLE_BYTES_PER_SYNC } else { BYTES_PER_SYNC };
         self.unsynced >= self.bytes_per_sync
     }
 
-    /// One bounded piece of work. An error is final: the member stops.
+    /// Performs a limited amount of work. An error is permanent: all later checkpoints of this
+    /// store fail too.
     pub fn step(&mut self) -> Result<Step, StorageError> {
         if self.store.0.poisoned.load(Ordering::Acquire) {
             let path = self.store.path().to_path_buf();
@@ -216,7 +227,7 @@ impl CheckpointJob {
         }
     }
 
-    /// All steps at once, for callers that have nothing else to do.
+    /// Runs all remaining steps, blocking until the checkpoint is durable.
     pub fn run(&mut self) -> Result<CheckpointDone, StorageError> {
         loop {
             if let Step::Done(done) = self.step()? {
@@ -234,11 +245,11 @@ impl CheckpointJob {
         }
         let (writes, bytes) = (self.writer.writes, self.writer.bytes);
         for _ in 0..NODES_PER_STEP {
-            let phase = std::mem::replace(&mut self.phase, Phase::Over);
-            let (next, pause) = self.turn(&store, phase)?;
+            let phase = std::mem::replace(&mut self.phase, Phase::Finished);
+            let (next, pause) = self.run_phase(&store, phase)?;
             self.phase = next;
             self.unsynced += self.writer.bytes - bytes;
-            if let Phase::Over = self.phase {
+            if let Phase::Finished = self.phase {
                 self.finished = true;
                 store.busy.store(false, Ordering::Release);
                 let written_bytes = self.writer.bytes + PAGE_BYTES as u64;
@@ -254,8 +265,9 @@ impl CheckpointJob {
         Ok(Step::More)
     }
 
-    /// One small move from `phase`; whether it did I/O besides the writer's.
-    fn turn(&mut self, store: &StoreInner, phase: Phase) -> Result<(Phase, bool), StorageError> {
+    /// Performs the smallest unit of work in `phase`. Returns the next phase, and whether the step
+    /// should end because slow work was done outside `self.writer`.
+    fn run_phase(&mut self, store: &StoreInner, phase: Phase) -> Result<(Phase, bool), StorageError> {
         match phase {
             Phase::Compare => Ok((self.compare(store), true)),
             Phase::NextTree => Ok((self.next_tree(store)?, false)),
@@ -267,7 +279,7 @@ impl CheckpointJob {
                 let Changed { key, root, old } = changed;
                 let value = catalogue::encode_root(page, &root);
                 self.put(store, &catalogue::tree_key(key.0, key.1), &value)?;
-                let root = rooted(page, root.level, (root.entries, root.live), root.pages);
+                let root = stored_root(page, root.level, (root.entries, root.live), root.pages);
                 self.catalogue.trees.insert(key, root);
                 let diff = Diff { old, kept: walk.kept, new: Some(page) };
                 Ok((Phase::Freeing { then_catalogue: false, diff }, false))
@@ -285,7 +297,7 @@ impl CheckpointJob {
                 }
                 let root = &mut self.catalogue.root;
                 if let Some(page) = root.page() {
-                    *root = rooted(page, root.level, (root.entries, root.live), root.pages);
+                    *root = stored_root(page, root.level, (root.entries, root.live), root.pages);
                 }
                 let old = old.page().map(|page| (page, old.level)).into_iter().collect();
                 let diff = Diff { old, kept: walk.kept, new: self.catalogue.root.page() };
@@ -310,7 +322,7 @@ impl CheckpointJob {
                 Ok((Phase::SyncMeta(meta), true))
             }
             Phase::SyncMeta(meta) => {
-                store.pager.file.sync_data().inspect_err(|_| store.note_doubt())?;
+                store.pager.file.sync_data().inspect_err(|_| store.mark_unsynced())?;
                 self.publish(store, meta);
                 Ok((Phase::Trim, true))
             }
@@ -318,17 +330,18 @@ impl CheckpointJob {
                 let mut reserved = store.reserved();
                 reserved.checkpoint = Vec::new();
                 let mut space = store.space();
-                // A loader's reservation may lie in the free tail.
+                // Do not truncate during a bulk load, whose reservation may lie in the free tail.
                 if reserved.load.is_empty()
                     && let Some(pages) = space.trim()
                 {
-                    // Under the lock: a loader must not get pages that are being cut off.
-                    store.note_length(pages);
+                    // Truncate under the lock, so that a loader cannot allocate pages that are
+                    // being cut off.
+                    store.set_file_pages(pages);
                     store.pager.file.set_len(pages * PAGE_BYTES as u64)?;
                 }
-                Ok((Phase::Over, true))
+                Ok((Phase::Finished, true))
             }
-            Phase::Over => panic!("a finished checkpoint is stepped"),
+            Phase::Finished => panic!("a finished checkpoint is stepped"),
         }
     }
 
@@ -386,13 +399,13 @@ impl CheckpointJob {
         space.ensure_read(&store.pager)?;
         for loose in &self.loose {
             for (page, pages) in loose.extents.lock().expect("no holder panics").iter() {
-                // Those that the tree has replaced since are freed already.
+                // Pages that the tree has replaced since loading are already freed.
                 space.own(*page, *pages);
             }
             loose.owned.store(true, Ordering::Release);
         }
         let sealed = space.seal(self.checkpoint);
-        store.note_length(space.pages());
+        store.set_file_pages(space.pages());
         drop(space);
         let root = &self.catalogue.root;
         let meta = Meta {
@@ -410,10 +423,10 @@ impl CheckpointJob {
         Ok(Phase::Flush(sealed.images.into(), meta))
     }
 
-    /// The new meta is durable: everybody may know.
+    /// Publishes the new checkpoint, whose meta page is durable.
     fn publish(&mut self, store: &StoreInner, meta: Meta) {
         let mut state = store.state();
-        // What the writers have added since the views were taken stays on top.
+        // Add only the correction, to preserve the writers' growth since the views were taken.
         store.in_use.fetch_add(meta.used as i64 - self.in_use_before, Ordering::Relaxed);
         let catalogue = std::mem::take(&mut self.catalogue);
         state.older_metas = self.before.metas_before(&catalogue);
@@ -424,8 +437,8 @@ impl CheckpointJob {
         drop(state);
         let oldest = store.epochs.oldest();
         let mut space = store.space();
-        // The meta before this one still needs what this one freed. (Until this job is dropped the
-        // views that it was made from hold that back as well: they are of the epoch before.)
+        // The previous meta still needs the pages that this checkpoint freed. (Until the job is
+        // dropped, its views also hold those pages, because they belong to the previous epoch.)
         space.release(self.checkpoint - 1, oldest);
         space.rewind();
     }
@@ -444,9 +457,9 @@ impl Drop for CheckpointJob {
 #[derive(Debug)]
 struct Walk {
     stack: Vec<(Arc<Node>, usize)>,
-    /// First pages of the clean subtrees that written nodes refer to.
+    /// The first page of each clean subtree that a written node references.
     kept: Set<u64>,
-    /// Not those of the catalogue, which is in memory anyway.
+    /// Whether written leaves are cached. False for the catalogue, which is in memory anyway.
     caches_leaves: bool,
 }
 
@@ -461,7 +474,7 @@ impl Walk {
         walk
     }
 
-    /// Goes on until one node is written. `true` when there is nothing left.
+    /// Continues the walk until one node is written. Returns true when the whole tree is written.
     fn advance(
         &mut self,
         store: &StoreInner,
@@ -502,7 +515,8 @@ fn write_node(
     let at = writer.node(store, node.level, &node.body, record)?;
     node.set_written(at);
     if !node.is_leaf() {
-        // The node itself holds its children in memory; the cached one must not.
+        // Cache a copy, because the node itself keeps its children in memory and a cached node must
+        // not.
         let mut body = node.body.unshared();
         for (i, record) in (0..body.len()).filter_map(|i| Some((i, record(i)?))).collect::<Vec<_>>()
         {
@@ -516,7 +530,7 @@ fn write_node(
     Ok(())
 }
 
-/// Finds the pages that old trees have and the new one has not.
+/// Finds and frees the pages that the old trees use and the new tree does not.
 #[derive(Debug)]
 struct Diff {
     /// Old subtrees still to compare, with their levels.
@@ -527,7 +541,8 @@ struct Diff {
 }
 
 impl Diff {
-    /// One node further. `None` at the end, else whether a page may have been read.
+    /// Processes one old node. Returns `None` when finished, and otherwise whether a page may have
+    /// been read.
     fn advance(
         &mut self,
         store: &StoreInner,
@@ -549,7 +564,7 @@ impl Diff {
                 }
             }
         }
-        // Only old views can still ask for them.
+        // Evict the freed nodes, since only old views can still request them.
         freed.iter().for_each(|at| store.pager.cache.remove(at));
         let mut space = store.space();
         space.ensure_read(&store.pager)?;

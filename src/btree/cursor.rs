@@ -1,8 +1,4 @@
-//! Walking a view in key order, in both directions.
-//!
-//! A cursor stands in a gap between two entries: `next` yields the entry after the gap and
-//! steps over it, `prev` yields the one before it and steps back over it. So `next` followed by
-//! `prev` yields the same entry twice.
+//! Iterating over a view in key order, in both directions.
 
 use super::lookup::Finder;
 use super::node::Node;
@@ -11,15 +7,23 @@ use crate::types::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Keeps its view, and with it every page the view can reach, until it is dropped.
+/// Iterates over a view in key order, in both directions.
+///
+/// A cursor is positioned in the gap between two entries. `next` returns the entry after the gap
+/// and moves past it, and `prev` returns the entry before the gap and moves back past it. So `next`
+/// followed by `prev` returns the same entry twice.
+///
+/// Until it is dropped, the cursor holds its view, which keeps the view's pages from being reused.
 #[derive(Debug)]
 pub struct Cursor {
     view: View,
-    /// The inner nodes from the root down, each with the child the cursor is below.
+    /// The inner nodes from the root down, each with the position of the child that contains the
+    /// cursor.
     path: Vec<(Arc<Node>, usize)>,
-    /// The leaf and the gap in it, `0..=len`. `None` before the first seek and in empty trees.
+    /// The current leaf and the gap in it, in `0..=len`. `None` before the first seek and in an
+    /// empty tree.
     leaf: Option<(Arc<Node>, usize)>,
-    /// What it may still add to the cache.
+    /// Bytes of leaves that this cursor may still add to the cache.
     bytes_left: usize,
     buffer: Option<Box<Finder>>,
 }
@@ -30,7 +34,8 @@ impl Cursor {
         Cursor { view, path: Vec::new(), leaf: None, bytes_left, buffer }
     }
 
-    /// `next` then yields the first entry at or above `key`, `prev` the last one below it.
+    /// Positions the cursor so that `next` returns the first entry at or above `key`, and `prev`
+    /// the last entry below it.
     pub fn seek(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.descend_from_root(|node| {
             if node.is_leaf() {
@@ -41,12 +46,12 @@ impl Cursor {
         })
     }
 
-    /// Before the first entry.
+    /// Positions the cursor before the first entry.
     pub fn seek_first(&mut self) -> Result<(), StorageError> {
         self.descend_from_root(|_| 0)
     }
 
-    /// Behind the last entry.
+    /// Positions the cursor after the last entry.
     pub fn seek_last(&mut self) -> Result<(), StorageError> {
         self.descend_from_root(end_of)
     }
@@ -77,8 +82,9 @@ impl Cursor {
         }
     }
 
-    /// The entry after the gap: key, value, live. `None` at the end.
-    // An iterator could not say that a page is damaged without wrapping every entry.
+    /// Returns the key, value and live flag of the next entry, or `None` at the end.
+    // Not an `Iterator`, which would have to wrap every entry in a `Result` to report a damaged
+    // page.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<(Bytes, Bytes, bool)>, StorageError> {
         loop {
@@ -93,7 +99,7 @@ impl Cursor {
         }
     }
 
-    /// The entry before the gap. `None` at the beginning.
+    /// Returns the key, value and live flag of the previous entry, or `None` at the beginning.
     pub fn prev(&mut self) -> Result<Option<(Bytes, Bytes, bool)>, StorageError> {
         loop {
             let Some((leaf, gap)) = &mut self.leaf else { return Ok(None) };
@@ -108,35 +114,35 @@ impl Cursor {
     }
 
     fn next_leaf(&mut self) -> Result<bool, StorageError> {
-        let Some(turn) = self.path.iter().rposition(|(node, at)| at + 1 < node.body.len()) else {
+        let Some(depth) = self.path.iter().rposition(|(node, at)| at + 1 < node.body.len()) else {
             return Ok(false);
         };
-        let at = self.path[turn].1 + 1;
+        let at = self.path[depth].1 + 1;
         let child =
-            self.view.pager().child_on_walk(&self.path[turn].0, at, &mut self.bytes_left)?;
-        self.path.truncate(turn + 1);
-        self.path[turn].1 = at;
+            self.view.pager().child_on_walk(&self.path[depth].0, at, &mut self.bytes_left)?;
+        self.path.truncate(depth + 1);
+        self.path[depth].1 = at;
         self.leaf = None;
         self.descend(child, |_| 0)?;
         Ok(true)
     }
 
     fn prev_leaf(&mut self) -> Result<bool, StorageError> {
-        let Some(turn) = self.path.iter().rposition(|(_, at)| *at > 0) else {
+        let Some(depth) = self.path.iter().rposition(|(_, at)| *at > 0) else {
             return Ok(false);
         };
-        let at = self.path[turn].1 - 1;
+        let at = self.path[depth].1 - 1;
         let child =
-            self.view.pager().child_on_walk(&self.path[turn].0, at, &mut self.bytes_left)?;
-        self.path.truncate(turn + 1);
-        self.path[turn].1 = at;
+            self.view.pager().child_on_walk(&self.path[depth].0, at, &mut self.bytes_left)?;
+        self.path.truncate(depth + 1);
+        self.path[depth].1 = at;
         self.leaf = None;
         self.descend(child, end_of)?;
         Ok(true)
     }
 }
 
-/// The gap behind a leaf's last entry, or an inner node's last child.
+/// Returns the gap after a leaf's last entry, or the position of an inner node's last child.
 fn end_of(node: &Node) -> usize {
     if node.is_leaf() { node.body.len() } else { node.body.len() - 1 }
 }
@@ -147,7 +153,7 @@ fn entry(
     buffer: &mut Option<Box<Finder>>,
 ) -> Result<(Bytes, Bytes, bool), StorageError> {
     let key = leaf.body.key_shared(i);
-    let waiting = buffer.as_mut().map_or(Ok(None), |buffer| buffer.get(&key))?;
-    let value = waiting.map_or_else(|| leaf.body.value_shared(i), |item| item.value);
+    let buffered = buffer.as_mut().map_or(Ok(None), |buffer| buffer.get(&key))?;
+    let value = buffered.map_or_else(|| leaf.body.value_shared(i), |item| item.value);
     Ok((key, value, leaf.body.is_live(i)))
 }

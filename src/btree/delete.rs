@@ -1,10 +1,11 @@
-//! Removing one entry, and the merges that follow from it.
+//! Removing one entry, and the resulting node merges.
 //!
-//! A node that has become empty leaves its parent; one below a quarter of its size joins a
-//! neighbour when both together leave some room, so that the next put does not split them again.
-//! No entries move between neighbours otherwise: half-empty nodes are cheap, moves are not.
+//! An empty node is removed from its parent. A node that is less than a quarter full is merged with
+//! a neighbour if the result has some free space, so that the next put does not split it again.
+//! Entries are never rebalanced between neighbours otherwise, because half-empty nodes cost less
+//! than moving entries.
 
-use super::lookup::{Hand, get};
+use super::lookup::{ValueMode, get};
 use super::node::{Child, Item, Node, Root, make_mut};
 use super::page::{ChildRecord, HEADER_BYTES, Slotted};
 use super::pager::Pager;
@@ -17,8 +18,8 @@ pub(super) fn remove(
     key: &[u8],
 ) -> Result<Option<Item>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
-    // Look before touching: a key that is not there must not make its path dirty.
-    let Some(old) = get(pager, &node, key, Hand::Copy)? else { return Ok(None) };
+    // Look the key up first, so that removing a missing key does not dirty its path.
+    let Some(old) = get(pager, &node, key, ValueMode::Copy)? else { return Ok(None) };
     root.child = None;
     let removed = remove_at(pager, &mut node, key, old.live, &mut root.pages);
     if let Err(error) = removed {
@@ -27,7 +28,7 @@ pub(super) fn remove(
     }
     root.entries -= 1;
     root.live -= u64::from(old.live);
-    // An inner root with one child is a level too many.
+    // Collapse inner roots that have only one child.
     while !node.is_leaf() && node.body.len() == 1 {
         root.pages -= i64::from(node.body.pages());
         node = pager.child(&node, 0)?;
@@ -43,7 +44,8 @@ pub(super) fn remove(
     Ok(Some(old))
 }
 
-/// `grown` follows the pages that the tree needs.
+/// Removes `key`, which must exist, from a subtree. Adds the change in the tree's page count to
+/// `grown`.
 fn remove_at(
     pager: &Pager,
     slot: &mut Arc<Node>,
@@ -80,7 +82,7 @@ fn remove_at(
     Ok(())
 }
 
-/// Takes child `i` out of an inner node. The first child's key is always empty.
+/// Removes child `i` from an inner node, keeping the first child's key empty.
 fn remove_child(node: &mut Node, i: usize) {
     node.body.remove(i);
     node.kids.remove(i);
@@ -92,7 +94,7 @@ fn remove_child(node: &mut Node, i: usize) {
     }
 }
 
-/// Joins child `i` with a neighbour if the result leaves a quarter of a node free.
+/// Merges child `i` with a neighbour if the result is at most three quarters full.
 fn merge(pager: &Pager, node: &mut Node, i: usize, grown: &mut i64) -> Result<(), StorageError> {
     let left = if i + 1 < node.body.len() { i } else { i - 1 };
     let right = left + 1;
@@ -110,7 +112,7 @@ fn merge(pager: &Pager, node: &mut Node, i: usize, grown: &mut i64) -> Result<()
         body.push(a.body.key(k), a.body.value(k), a.body.is_live(k));
     }
     for k in 0..b.body.len() {
-        // The right node's first key stands in the parent.
+        // The right inner node's first key is empty, so take its lower bound from the parent.
         let key = if level > 0 && k == 0 { &separator[..] } else { b.body.key(k) };
         body.push(key, b.body.value(k), b.body.is_live(k));
     }

@@ -1,18 +1,18 @@
-//! Which pages live views may still read.
+//! Epochs, which track the pages that live views may still read.
 //!
-//! Every begun checkpoint opens an epoch. A view made in epoch `e` comes from a tree whose pages
-//! are all part of checkpoint `e` or newer, so a page that checkpoint `f` was the first to do
-//! without can be read only by views of epochs before `f`.
+//! Each checkpoint starts a new epoch when it begins. A view created in epoch `e` references only
+//! pages of checkpoint `e` or later. A page that checkpoint `f` frees can therefore be read only by
+//! views from epochs before `f`.
 
 use std::sync::{Arc, Mutex, Weak};
 
-/// Held by every view of an epoch.
+/// Keeps an epoch alive. Every view holds the pin of its epoch.
 #[derive(Debug)]
 pub(super) struct Pin {
     pub epoch: u64,
 }
 
-/// Keeps the pages of one checkpoint from being reused for as long as it lives.
+/// A guard that prevents one checkpoint's pages from being reused until it is dropped.
 #[derive(Debug)]
 pub struct PageHold {
     pub(super) _pin: Arc<Pin>,
@@ -25,9 +25,9 @@ pub(super) struct Epochs {
 
 #[derive(Debug)]
 struct Inner {
-    /// The newest checkpoint that has begun: for views of trees that live in memory.
+    /// The epoch of the newest checkpoint that has begun. Views of in-memory trees pin it.
     current: Arc<Pin>,
-    /// The newest checkpoint that is durable: for trees opened from it.
+    /// The epoch of the newest durable checkpoint. Readers of that checkpoint pin it.
     durable: Arc<Pin>,
     /// Every epoch that may still have views, oldest first.
     all: Vec<Weak<Pin>>,
@@ -51,7 +51,8 @@ impl Epochs {
         Arc::clone(&self.inner().durable)
     }
 
-    /// A checkpoint begins: views made from now on do not see pages it does without.
+    /// Starts the epoch of a new checkpoint. Views created from now on cannot reach the pages that
+    /// it frees.
     pub fn begin(&self, checkpoint: u64) {
         let pin = Arc::new(Pin { epoch: checkpoint });
         let mut inner = self.inner();
@@ -60,13 +61,13 @@ impl Epochs {
         inner.current = pin;
     }
 
-    /// The checkpoint that began last is durable.
+    /// Records that the most recently begun checkpoint is durable.
     pub fn done(&self) {
         let mut inner = self.inner();
         inner.durable = Arc::clone(&inner.current);
     }
 
-    /// The oldest epoch that a live view belongs to.
+    /// Returns the oldest epoch that is still pinned.
     pub fn oldest(&self) -> u64 {
         let mut inner = self.inner();
         inner.all.retain(|pin| pin.strong_count() > 0);

@@ -1,9 +1,10 @@
-//! Opening a store made of arbitrary bytes, for fuzzing and for the replay of its corpus.
+//! The harness for fuzzing and for replaying the fuzz corpus. It opens a store made of arbitrary
+//! bytes.
 //!
-//! An input is a flag byte and then the file's pages one after the other: two lengths (u16) and
-//! the bytes that begin and end the page, zeros between them. With the flag `RESEAL` the
-//! checksums, page numbers and checkpoints along every reference are made right first:
-//! otherwise no mutation would get past them, and nothing after them would ever be tested.
+//! An input is one byte of flags followed by the file's pages. Each page is encoded as two lengths
+//! (u16) and the bytes at its start and end, with zeros implied in between. With the `RESEAL` flag,
+//! the checksums, page numbers and checkpoint numbers along every reference are corrected first.
+//! Otherwise no mutation would pass those checks, and the code behind them would never be tested.
 
 use super::catalogue;
 use super::meta::{META_PAGES, Meta};
@@ -17,16 +18,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 const RESEAL: u8 = 1;
-/// Pages of one input's file.
+/// Maximum number of pages in one input.
 const PAGES_MAX: usize = 64;
-/// Entries one cursor yields: references to the same page from several make a small file look
-/// endless.
+/// Maximum number of entries read from one cursor. Repeated references to the same page can make a
+/// small file look endless.
 const WALK_MAX: usize = 5_000;
-/// References followed while resealing, for the same reason.
+/// Maximum number of references followed while resealing, since many may lead to the same pages.
 const RESEAL_MAX: usize = 1_000;
 const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 16 << 10 };
 
-/// An input that stands for this file, the opposite of what the harness does.
+/// Encodes a store file as an input for `fuzz_open`.
 pub fn fuzz_input(reseal: bool, file: &[u8]) -> Vec<u8> {
     let mut out = vec![if reseal { RESEAL } else { 0 }];
     for page in file.chunks(PAGE_BYTES).take(PAGES_MAX) {
@@ -66,7 +67,7 @@ fn unpack(data: &[u8]) -> Vec<u8> {
     file
 }
 
-/// What a reference leads to.
+/// The kind of page that a reference points to.
 #[derive(Clone, Copy)]
 enum Target {
     Node { level: u8, catalogue: bool },
@@ -89,7 +90,7 @@ fn reseal(file: &mut [u8]) {
     }
 }
 
-/// Makes everything below a reference right, then the reference.
+/// Corrects the checksums of everything below a reference, and returns the corrected reference.
 fn reseal_at(file: &mut [u8], at: PageRef, target: Target, left: &mut usize) -> PageRef {
     let pages = (file.len() / PAGE_BYTES) as u64;
     let end = at.page.saturating_add(u64::from(at.pages));
@@ -136,9 +137,12 @@ fn reseal_at(file: &mut [u8], at: PageRef, target: Target, left: &mut usize) -> 
     PageRef { crc: crc32fast::hash(&file[range]), ..at }
 }
 
-/// Opens the file that `data` stands for; whether it is a store without a fault. Panics when the
-/// store breaks a promise: what opens can be read without a panic whatever is in it, and what
-/// `verify` finds clean takes changes and a checkpoint, and opens with them.
+/// Opens the store file that `data` encodes, and returns true if it is a valid store.
+///
+/// # Panics
+///
+/// Panics if reading a store that opens causes a panic or any error other than corruption, or if a
+/// store that `verify` finds clean does not accept changes and checkpoints and reopen with them.
 pub fn fuzz_open(data: &[u8]) -> bool {
     let mut bytes = unpack(data);
     if data.first().is_some_and(|flags| flags & RESEAL != 0) {
@@ -147,7 +151,7 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     let path = Path::new("/db");
     let disk = MemDisk::new(1);
     let file: Arc<dyn File> = disk.open(path, OpenMode::CreateNew).expect("a new name");
-    file.write_at(&[&bytes], 0).and_then(|()| file.sync_data()).expect("room");
+    file.write_at(&[&bytes], 0).and_then(|()| file.sync_data()).expect("free space");
     disk.sync_dir(Path::new("/")).expect("a healthy disk");
     drop(file);
     let open = || Store::open(Arc::new(disk.clone()), path, OPTIONS);
@@ -167,7 +171,8 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     if !report.is_clean() {
         return false;
     }
-    // Any tree may be said to be another's buffer. A store of their own forgets what is changed.
+    // Any tree could be used as another's buffer, so try pairs. Use a separate handle to the store,
+    // so that the changes are discarded.
     let other = Store::open_to_read(Arc::new(disk.clone()), path, OPTIONS).expect("it has opened");
     for pair in other.trees().windows(2).take(4) {
         let [tree, buffer] = [pair[0], pair[1]].map(|(group, kind)| other.tree(group, kind));
@@ -209,7 +214,7 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     true
 }
 
-/// Overwrites keys until values go home.
+/// Overwrites keys until the buffer merges values into the main tree.
 fn sweep(mut both: Buffered) {
     both.buffer_bytes = 0;
     walk(&both.view()).expect("verified");
@@ -227,13 +232,14 @@ fn sweep(mut both: Buffered) {
     }
 }
 
-/// Only damage may come of a damaged file.
+/// Asserts that `error` reports corruption, the only error that a damaged file may cause. Returns
+/// false.
 fn damage(error: &StorageError) -> bool {
     assert!(matches!(error, StorageError::Corrupt { .. }), "not damage: {error}");
     false
 }
 
-/// Reads a view in every way there is.
+/// Exercises the cursor, lookups and counts of a view.
 fn walk(view: &View) -> Result<(), StorageError> {
     let mut cursor: Cursor = view.cursor();
     cursor.seek_first()?;
@@ -259,5 +265,5 @@ fn walk(view: &View) -> Result<(), StorageError> {
     Ok(())
 }
 
-// Levels are counted down by one per reference, so nothing here recurses deeper than this.
+// The level decreases by one per reference, so `LEVEL_MAX` limits the recursion depth.
 const _: () = assert!(LEVEL_MAX < 64 && ChildRecord::BYTES >= PageRef::BYTES);

@@ -1,21 +1,21 @@
-//! Putting one entry, and the splits that follow from it.
+//! Inserting or replacing one entry, and the resulting node splits.
 //!
-//! The path from the root is made writable on the way down (`make_mut`), the counts in it are
-//! corrected on the way up. A node that overflows hands its right parts up as `Sibling`s. At the
-//! right edge of the tree an overflowing node is left full and untouched, and the new entry
-//! starts a node of its own: keys that only grow fill their pages completely.
+//! The path from the root is made writable on the way down (`make_mut`), and its counts are updated
+//! on the way up. A node that overflows passes its right parts to its parent as `Sibling`s. At the
+//! right edge of the tree, a full node is left untouched and the new entry starts a new node, so
+//! ascending keys fill their pages completely.
 //!
-//! Everything that can fail (reading a page) happens on the way down, before any count changes.
+//! Page reads, the only thing that can fail, all happen on the way down, before any count changes.
 
-use super::lookup::{Hand, item};
+use super::lookup::{ValueMode, item};
 use super::node::{Child, Item, Node, Root, make_mut};
 use super::page::{ChildRecord, HEADER_BYTES, Slotted};
 use super::pager::Pager;
 use crate::types::StorageError;
 use std::sync::Arc;
 
-/// An inner node splits only into halves of at least two children, whatever their keys weigh:
-/// that alone guarantees that levels shrink upward.
+/// Minimum number of children in each half of a split inner node, however long the keys are. This
+/// guarantees that each level has fewer nodes than the one below.
 const CHILDREN_MIN: usize = 2;
 
 /// A node that was split off, and the lower bound of its keys.
@@ -30,7 +30,7 @@ struct Put<'a> {
     value: &'a [u8],
     live: bool,
     old: Option<Item>,
-    /// Pages that the nodes on the path, and those split off, need more than before.
+    /// Net growth in pages of the nodes on the path, including those split off.
     grown: i64,
 }
 
@@ -52,12 +52,13 @@ pub(super) fn put(
         *root = Root { child: Some(child), level: 0, entries: 1, live: u64::from(live), pages };
         return Ok(None);
     };
-    // The root's own reference would make the node look shared.
+    // Drop the root's own reference, which would make the node look shared.
     root.child = None;
     let siblings = match op.put_at(&mut node, true) {
         Ok(siblings) => siblings,
         Err(error) => {
-            // Nothing that counts has changed: reads go on, and will meet the same page.
+            // No entry or count has changed, so restore the root. Reads keep working, and fail on
+            // the same page.
             root.child = Some(Child::Mem(node));
             return Err(error);
         }
@@ -78,13 +79,14 @@ pub(super) fn put(
 }
 
 impl Put<'_> {
-    /// What the put changes in the counts of every node above.
+    /// Returns how the put changes the entry count and the live count of every ancestor.
     fn deltas(&self) -> (i64, i64) {
         let was_live = self.old.as_ref().is_some_and(|old| old.live);
         (i64::from(self.old.is_none()), i64::from(self.live) - i64::from(was_live))
     }
 
-    /// `edge`: no key of the tree is to the right of this node.
+    /// Puts the entry into a subtree, and returns the nodes split off. `edge` is true if the
+    /// subtree is at the right edge of the tree.
     fn put_at(&mut self, slot: &mut Arc<Node>, edge: bool) -> Result<Vec<Sibling>, StorageError> {
         if slot.is_leaf() {
             Ok(self.put_in_leaf(slot, edge))
@@ -110,7 +112,7 @@ impl Put<'_> {
         let before = node.body.pages();
         let fits = match found {
             Ok(i) => {
-                self.old = Some(item(node, i, Hand::Copy));
+                self.old = Some(item(node, i, ValueMode::Copy));
                 node.body.try_replace(i, self.value, self.live, max)
             }
             Err(i) => node.body.try_insert(i, self.key, self.value, self.live, max),
@@ -137,7 +139,7 @@ impl Put<'_> {
         let cuts = leaf_cuts(&costs, max - HEADER_BYTES);
         let part = |from: usize, to: usize| {
             let bytes = HEADER_BYTES + costs[from..to].iter().sum::<usize>();
-            // Some room to grow in, but never more than a node may have.
+            // Leave some space to grow, within the node size limit.
             let mut part = Slotted::with_capacity((bytes + max / 4).min(max).max(bytes));
             for (key, value, live) in &entries[from..to] {
                 part.push(key, value, *live);
@@ -184,7 +186,8 @@ impl Put<'_> {
         Ok(above)
     }
 
-    /// Inserts what child `i` split off after it; splits this node when that is too much.
+    /// Inserts the nodes split off from child `i` after that child, and splits `node` if they do
+    /// not fit.
     fn adopt_siblings(
         &self,
         node: &mut Node,
@@ -214,7 +217,7 @@ impl Put<'_> {
     }
 }
 
-/// A node above `first`, whose keys are the lowest, and its siblings.
+/// Returns a new parent for `first`, which has the lowest keys, and its siblings.
 fn parent_of(
     pager: &Pager,
     first: Arc<Node>,
@@ -232,13 +235,14 @@ fn parent_of(
     Arc::new(Node::dirty(level, body, kids, &pager.counters))
 }
 
-/// Pages that a node and what it split off need more than the `before` it needed alone.
+/// Returns how many more pages `node` and its new siblings need than the `before` pages of the
+/// original node.
 fn grown(before: u32, node: &Node, siblings: &[Sibling]) -> i64 {
     let split: i64 = siblings.iter().map(|sibling| i64::from(sibling.node.body.pages())).sum();
     i64::from(node.body.pages()) - i64::from(before) + split
 }
 
-/// Moves the right half of an inner node into one of its own.
+/// Moves the right half of an inner node into a new sibling.
 fn split_inner(pager: &Pager, node: &mut Node) -> Sibling {
     let n = node.body.len();
     let costs: Vec<usize> = (0..n).map(|i| node.body.entry_cost(i)).collect();
@@ -263,8 +267,9 @@ fn split_inner(pager: &Pager, node: &mut Node) -> Sibling {
     Sibling { separator, node: right }
 }
 
-/// Where to cut entries of these costs so that each part has at most `budget`: in two halves
-/// when that is possible, else greedily (an entry larger than the budget is alone).
+/// Returns the positions at which to split entries of these sizes so that each part fits in
+/// `budget` bytes. Splits into two balanced halves if possible, and greedily otherwise. An entry
+/// larger than the budget gets its own part.
 fn leaf_cuts(costs: &[usize], budget: usize) -> Vec<usize> {
     let total: usize = costs.iter().sum();
     let (mut left, mut best) = (0, None);
@@ -291,8 +296,8 @@ fn leaf_cuts(costs: &[usize], budget: usize) -> Vec<usize> {
     cuts
 }
 
-/// The shortest key above `left` and not above `right`: what inner nodes hold instead of whole
-/// keys.
+/// Returns the shortest prefix of `right` that is greater than `left`. Inner nodes store such
+/// separators instead of whole keys.
 pub(super) fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
     debug_assert!(left < right, "keys ascend");
     let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();

@@ -1,4 +1,4 @@
-//! Reading one key, and counting without reading.
+//! Point lookups, and counting live entries from subtree counts.
 
 use super::node::{Item, Node};
 use super::pager::Pager;
@@ -7,22 +7,23 @@ use crate::types::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Whether a found value is handed out as a slice of the node or as a copy.
+/// Whether a value is returned as a slice of its node or as a copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hand {
-    /// For readers: the node is not going to change.
+pub(super) enum ValueMode {
+    /// For readers, whose nodes never change.
     Slice,
-    /// For the writer: a slice of a node that is about to change would make it copy the whole
-    /// node at the next change.
+    /// For the writer. Holding a slice of a dirty node would force the next change to copy the
+    /// whole node.
     Copy,
 }
 
-/// Above this, copying a value costs more than copying a node at the next change.
+/// Maximum size of a value that is copied. For larger values, copying the node at the next change
+/// is cheaper.
 const COPY_BYTES_MAX: usize = 2048;
 
-pub(super) fn item(node: &Node, i: usize, hand: Hand) -> Item {
+pub(super) fn item(node: &Node, i: usize, mode: ValueMode) -> Item {
     let value = node.body.value(i);
-    let copy = hand == Hand::Copy && node.written().is_none() && value.len() <= COPY_BYTES_MAX;
+    let copy = mode == ValueMode::Copy && node.written().is_none() && value.len() <= COPY_BYTES_MAX;
     let value = if copy { value.to_vec().into() } else { node.body.value_shared(i) };
     Item { value, live: node.body.is_live(i) }
 }
@@ -31,31 +32,32 @@ pub(super) fn get(
     pager: &Pager,
     node: &Node,
     key: &[u8],
-    hand: Hand,
+    mode: ValueMode,
 ) -> Result<Option<Item>, StorageError> {
     if node.is_leaf() {
-        return Ok(node.body.search(key).ok().map(|i| item(node, i, hand)));
+        return Ok(node.body.search(key).ok().map(|i| item(node, i, mode)));
     }
     let i = node.body.child_for(key);
     match node.kid(i) {
-        Some(kid) => get(pager, kid, key, hand),
+        Some(kid) => get(pager, kid, key, mode),
         None => {
             let kid = pager.load(&node.body.record(i).page, node.level - 1)?;
-            get(pager, &kid, key, hand)
+            get(pager, &kid, key, mode)
         }
     }
 }
 
-/// Looks up one key after the other. Cheap where a key lies near the one before it.
+/// Looks up a series of keys in a view. A lookup is cheap if its key is in the same leaf as the
+/// previous one.
 #[derive(Debug)]
 pub struct Finder {
     view: View,
-    /// Where the last key was, or would have been.
+    /// The leaf that covers the previous key.
     leaf: Option<Arc<Node>>,
-    /// The keys that belong there: from the first on, and below the second if there is one.
+    /// The key range of `leaf`: an inclusive lower bound and an optional exclusive upper bound.
     bounds: (Bytes, Option<Bytes>),
     descents: usize,
-    /// What it may still add to the cache.
+    /// Bytes of leaves that this finder may still add to the cache.
     bytes_left: usize,
 }
 
@@ -64,14 +66,15 @@ impl Finder {
         Finder { view, leaf: None, bounds: Default::default(), descents: 0, bytes_left }
     }
 
-    /// How many keys were not near the one before them.
+    /// Returns how many lookups had to descend from the root.
     pub fn descents(&self) -> usize {
         self.descents
     }
 
+    /// Looks up `key`.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Item>, StorageError> {
-        if let Some(waiting) = self.view.waiting(key)? {
-            return Ok(Some(waiting));
+        if let Some(buffered) = self.view.buffered(key)? {
+            return Ok(Some(buffered));
         }
         let (from, below) = &self.bounds;
         if self.leaf.is_none() || key < from || below.as_ref().is_some_and(|below| key >= below) {
@@ -80,7 +83,7 @@ impl Finder {
             let (mut from, mut below) = Default::default();
             while !node.is_leaf() {
                 let i = node.body.child_for(key);
-                // The first child's key is empty: it begins where its parent does.
+                // The first child's key is empty, so it inherits its parent's lower bound.
                 if i > 0 {
                     from = node.body.key_shared(i);
                 }
@@ -93,11 +96,12 @@ impl Finder {
             self.leaf = Some(node);
         }
         let leaf = self.leaf.as_ref().expect("it was found a moment ago");
-        Ok(leaf.body.search(key).ok().map(|i| item(leaf, i, Hand::Slice)))
+        Ok(leaf.body.search(key).ok().map(|i| item(leaf, i, ValueMode::Slice)))
     }
 }
 
-/// Live entries with keys below `key`; with `or_equal`, below or equal. One path down.
+/// Counts the live entries with keys below `key`, or up to and including it with `or_equal`. Takes
+/// one descent.
 pub(super) fn live_below(
     pager: &Pager,
     node: &Node,

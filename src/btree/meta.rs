@@ -1,36 +1,44 @@
-//! The two meta pages: what a checkpoint is, in one sector.
+//! The two meta pages, each of which describes one checkpoint in a single sector.
 //!
-//! Checkpoint `n` is written to page `n % 2` after everything it refers to is durable. A meta
-//! that was torn fails its CRC, and the other one, untouched, is the state of the store.
+//! Checkpoint `n` is written to page `n % 2` after everything that it references is durable. A torn
+//! meta page fails its CRC, and the store then opens from the other one.
 
 use super::page::{PAGE_BYTES, PageRef, u32_at, u64_at};
 use crate::types::{ClusterId, Incarnation, NodeId};
 
-/// Whose store this is. Compared by the caller, never by the store itself.
+/// Identifies the member that owns a store. The store only records it, and the caller must check
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreIdentity {
+    /// The ID of the member's cluster.
     pub cluster: ClusterId,
+    /// The member's ID.
     pub node: NodeId,
+    /// The random ID of the member's data directory.
     pub incarnation: Incarnation,
 }
 
 pub(super) const META_PAGES: u64 = 2;
 const MAGIC: &[u8; 8] = b"quorate\x01";
-/// The newest format. All earlier ones are read as well. Since 2 a record need not have a key, since 3 a tree may
-/// have a buffer, since 4 a keyspace may have a load's id and limits on its history, since 5 the root group may have
-/// a cluster version.
+/// The newest version of the store's file format. All earlier versions can be read too.
+///
+/// - Format 2 allows a record to omit its key.
+/// - Format 3 allows a tree to have an overwrite buffer.
+/// - Format 4 allows a keyspace to have a history limit and the ID of the restore that loaded it.
+/// - Format 5 allows the root group to have a cluster version.
 pub const FORMAT: u32 = 5;
-/// What is written until `Store::raise_format` is called.
+/// The format that is written until `Store::raise_format` is called.
 pub(super) const BASE_FORMAT: u32 = 4;
 
-/// The format of a store whose file begins with these bytes; `None` if it is no store.
+/// Returns the format version from the first bytes of a store file, or `None` if they do not belong
+/// to a store.
 pub fn format_of(head: &[u8]) -> Option<u32> {
     (head.len() >= 12 && head[..8] == *MAGIC).then(|| u32_at(head, 8))
 }
 
-/// The part that means something: what a disk writes as a unit.
+/// Size of the used part of a meta page: one sector, which a disk writes as a unit.
 const META_BYTES: usize = 512;
-/// No store gets there; counting on from it cannot overflow.
+/// Maximum checkpoint number. No store reaches it, and incrementing it cannot overflow.
 const CHECKPOINT_MAX: u64 = u64::MAX / 2;
 const CRC_AT: usize = META_BYTES - 4;
 
@@ -39,17 +47,17 @@ pub(super) struct Meta {
     pub format: u32,
     pub identity: StoreIdentity,
     pub checkpoint: u64,
-    /// The catalogue tree: `None` when it is empty.
+    /// The root of the catalogue tree, or `None` if the catalogue is empty.
     pub catalogue: Option<PageRef>,
     pub catalogue_level: u8,
     pub catalogue_entries: u64,
-    /// The index of the free-space map: `None` when only the meta pages are in use.
+    /// The index of the free-space map, or `None` if only the meta pages are in use.
     pub space: Option<PageRef>,
-    /// Chunks that the index lists.
+    /// Number of chunks in the free-space map.
     pub chunks: u64,
-    /// Pages in use, the metas included.
+    /// Number of pages in use, including the meta pages.
     pub used: u64,
-    /// One after the highest page in use: a shorter file has lost something.
+    /// One past the highest page in use. A shorter file has lost data.
     pub high: u64,
 }
 
@@ -69,7 +77,7 @@ impl Meta {
         }
     }
 
-    /// Which of the two pages this meta belongs on.
+    /// Returns the number of the page that holds this meta, 0 or 1.
     pub fn page(&self) -> u64 {
         self.checkpoint % META_PAGES
     }
@@ -103,13 +111,13 @@ impl Meta {
         out
     }
 
-    /// Makes the CRC of a meta page right.
+    /// Recomputes the CRC of an encoded meta page.
     pub fn reseal(bytes: &mut [u8]) {
         let crc = crc32fast::hash(&bytes[..CRC_AT]);
         bytes[CRC_AT..META_BYTES].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// The meta on page `page`, or what is wrong with it.
+    /// Decodes the meta read from page `page`. The error describes why it is invalid.
     pub fn decode(bytes: &[u8], page: u64) -> Result<Meta, String> {
         if bytes.len() < META_BYTES || bytes[0..8] != *MAGIC {
             return Err("no meta page".into());

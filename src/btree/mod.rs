@@ -1,13 +1,15 @@
-//! A forest of copy-on-write B+trees in one file: what every keyspace keeps its data in.
+//! Copy-on-write B+trees in a single file, in which every keyspace stores its data.
 //!
-//! THE IDEA
+//! # Overview
 //!
-//! A tree is changed in memory by its one writer (`Tree`), read through immutable views (`View`),
-//! and made durable now and then by a checkpoint of all trees together. Nobody waits for a
-//! checkpoint: the log is the durability, the store is what a restart begins from. Nodes that are
-//! shared, with a view or with the file, never change; the writer copies the path it needs. So a
-//! view costs nothing until the writer changes something, and neither readers, the writer nor a
-//! running checkpoint ever wait for each other.
+//! Each tree is modified in memory by a single writer (`Tree`) and read through immutable views
+//! (`View`). A periodic checkpoint makes all trees durable together. Writes do not wait for a
+//! checkpoint, because the WAL provides durability; the store is the state from which a restart
+//! replays the WAL.
+//!
+//! A node that is shared with a view or written to the file never changes. The writer copies the
+//! path that it needs to modify. A view therefore costs nothing until the writer changes something,
+//! and readers, the writer and a running checkpoint never wait for each other.
 //!
 //! ```text
 //!        writer's root            view's root
@@ -17,24 +19,26 @@
 //!              +----+-- shared --------L2  L3         L2, L3 by page reference, read on demand
 //! ```
 //!
-//! WHAT IT PROMISES
+//! # Guarantees
 //!
-//! - A view shows the tree as it was when it was made, for as long as it lives.
-//! - After a crash at any moment the store opens as of its newest durable checkpoint, whole. When
-//!   the newest meta page is lost, the checkpoint before it is there, whole as well.
-//! - Nothing is served that is not what was written: a reference carries the CRC of what it
-//!   refers to and the checkpoint that wrote it, so bytes that rotted, tore, went to the wrong
-//!   place or never arrived are `StorageError::Corrupt`, with file and offset.
-//! - Opening reads the metas and the catalogue: its cost grows with the number of trees, never
-//!   with what they hold. The free-space map (32 KiB per GiB) is read at the first checkpoint.
-//! - Counting live entries between two keys takes two paths down the tree.
+//! - A view shows the tree as it was when the view was created, for as long as the view exists.
+//! - After a crash at any moment, the store opens at its newest durable checkpoint, which is
+//!   complete. If the newest meta page is lost, the previous checkpoint is complete too.
+//! - Reads return only what was written. Each page reference carries the CRC of its target and the
+//!   number of the checkpoint that wrote it. Bit rot and torn, misdirected or lost writes are
+//!   therefore reported as `StorageError::Corrupt`, with the file and offset.
+//! - Opening reads only the meta pages and the catalogue, so its cost grows with the number of
+//!   trees and not with their size. The free-space map (32 KiB per GiB) is read at the first
+//!   checkpoint.
+//! - Counting the live entries between two keys takes two root-to-leaf descents.
 //!
-//! WHAT IT REFUSES TO KNOW
+//! # Out of scope
 //!
-//! What keys and values mean, what a group's meta says, when a checkpoint is due, and how far the
-//! log reaches. It has no clock, no threads and no transactions; the caller brings the threads.
+//! The store does not interpret keys, values or a group's metadata. It does not decide when to
+//! checkpoint, and knows nothing of the WAL. It has no clock, threads or transactions; the caller
+//! provides the threads.
 //!
-//! THE FILE
+//! # File format
 //!
 //! ```text
 //! page 0   meta of even checkpoints     pages are 4096 bytes, numbers are little-endian
@@ -61,45 +65,50 @@
 //! index      0 0xd1 | 4 chunks u32 | 8 page | 16 checkpoint | 32 references to the chunks
 //! ```
 //!
-//! A node fills a page or two; an entry larger than that has an extent of its own, so there are
-//! no overflow chains and every value is one slice. Memory and disk share the layout: a cached
-//! node is the page as it was read, and values handed out are slices of it.
+//! A node takes one or two pages. A larger entry gets an extent of its own, so there are no
+//! overflow chains and every value is one contiguous slice. Nodes have the same layout in memory
+//! and on disk: a cached node is the page as it was read, and returned values are slices of it.
 //!
-//! WHY A CRASH DOES NO HARM
+//! # Crash safety
 //!
-//! Checkpoint `n` writes (1) extents on pages that neither `n - 1` nor `n - 2` uses, (2) syncs,
-//! (3) writes its meta over that of `n - 2`, (4) syncs. A crash
+//! Checkpoint `n` (1) writes extents to pages that neither `n - 1` nor `n - 2` uses, (2) syncs, (3)
+//! writes its meta page over that of `n - 2`, and (4) syncs. A crash can happen at these points:
 //!
-//! - before (3): both metas and all their pages are untouched. The store is `n - 1`; what was
-//!   written lies on pages that `n - 1` calls free.
-//! - during (3) or before (4) has returned: the page holds the old meta (as above), the new one
-//!   (then (2) has made everything it refers to durable: the store is `n`), or a mixture, whose
-//!   CRC fails: the store is `n - 1`, whose meta is on the other page.
-//! - after (4): the store is `n`. Pages that only `n - 2` used may be taken by `n + 1` now; those
-//!   that only `n - 1` used may not until `n + 1` is durable, because `n - 1` is what is left
-//!   should the meta of `n` rot. `metas_of` says what of the log that case needs.
-//! - while the file is cut after (4): only pages go that neither `n` nor `n - 1` uses, and a
-//!   length that survives from before or after the cut covers both.
+//! - Before (3). Both meta pages and all the pages that they reference are untouched. The store
+//!   opens at `n - 1`, in which the newly written pages are free.
+//! - During (3), or before (4) returns. The meta page holds the old meta, the new one or a mixture.
+//!   The old meta is the previous case. With the new meta the store opens at `n`, because (2) has
+//!   made everything that it references durable. A mixture fails its CRC, so the store opens at `n
+//!   - 1`, whose meta is on the other page.
+//! - After (4). The store opens at `n`. Checkpoint `n + 1` may now reuse pages that only `n - 2`
+//!   used. Pages that only `n - 1` used stay reserved until `n + 1` is durable, because `n - 1` is
+//!   the fallback if the meta page of `n` is corrupted. `Store::metas_of` lets the caller keep the
+//!   part of the WAL that this fallback needs.
+//! - While the file is truncated after (4). Only pages that neither `n` nor `n - 1` uses are
+//!   removed, so both the old and the new length cover both checkpoints.
 //!
-//! Pages that a live view needs are kept by the epoch it belongs to (`epoch`), in memory only: a
-//! crash ends all views. Pages that a bulk loader has written belong to no checkpoint until one
-//! contains its tree (`allocator`): after a crash they are free.
+//! Pages that a live view needs are protected by the view's epoch (`epoch`). Epochs exist only in
+//! memory, since a crash ends all views. Pages written by a bulk loader belong to no checkpoint
+//! until one includes the loaded tree (`allocator`), so after a crash before that they are free.
 //!
-//! READING ORDER
+//! # Reading order
 //!
-//! `page` (bytes of a node), `node` (nodes in memory), `lookup`, `insert`, `delete`, `cursor` (one
-//! tree), `tree` (writer and views), `cache`, `pager` (from references to nodes), `meta`,
-//! `catalogue`, `allocator`, `epoch`, `writer`, `checkpoint` (the file), `bulk`, `buffered`, `relocate`,
-//! `reserve`, `verify`, `store` (the door).
+//! - Nodes: `page` (their bytes) and `node` (their form in memory).
+//! - One tree: `lookup`, `insert`, `delete`, `cursor`, and `tree` (the writer and its views).
+//! - Loading nodes: `cache` and `pager`.
+//! - The file: `meta`, `catalogue`, `allocator`, `epoch`, `writer` and `checkpoint`.
+//! - Then `bulk`, `buffered`, `relocate`, `reserve`, `verify`, and `store` (the entry point).
 //!
-//! WHY NOT ...
+//! # Rejected alternatives
 //!
-//! - *mmap?* The simulator could not see it, and an I/O error would be a signal.
-//! - *Free lists kept by writers?* A node that is copied while a checkpoint writes it gets its
-//!   page after the writer has let go of it. Comparing the old tree with the new one needs no
-//!   bookkeeping and is right for any two trees.
-//! - *A pending-write buffer in memory?* etcd has one, and copies it for its readers. Ours is a tree (`buffered`).
-//! - *Prefix compression?* The separators in inner nodes are cut short already; leaves are
+//! - *mmap.* The simulator could not intercept the accesses, and an I/O error would arrive as a
+//!   signal.
+//! - *Free lists kept by the writers.* A node that the writer copies during a checkpoint gets its
+//!   page only after the writer has dropped it. Comparing the old tree with the new one needs no
+//!   bookkeeping, and is correct for any two trees.
+//! - *An in-memory buffer of pending writes.* etcd has one, and copies it for its readers. Here the
+//!   buffer is itself a tree (`buffered`).
+//! - *Prefix compression.* The separator keys in inner nodes are already truncated, and leaves are
 //!   searched in place.
 
 mod allocator;

@@ -1,14 +1,15 @@
-//! Nodes in memory: what is shared, what may be changed in place, and who pays for the bytes.
+//! Nodes in memory: sharing, copy-on-write, and the accounting of dirty bytes.
 
 use super::page::{ChildRecord, PageRef, Slotted};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Memory of a node besides its buffer, roughly: the struct, its counters, allocator overhead.
+/// Approximate memory of a node besides its buffer: the struct, its counters and allocator
+/// overhead.
 const NODE_OVERHEAD_BYTES: usize = 160;
 
-/// How large nodes get before they split. A node may be larger when one entry alone is.
+/// The sizes at which nodes split. A node may be larger if a single entry is.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub leaf_bytes: usize,
@@ -16,8 +17,9 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    /// Two pages for leaves: 25 records of 300 bytes, or a hundred keys. One page for inner
-    /// nodes, about 70 children: they are rewritten for every dirty leaf below them.
+    /// Leaves take two pages, which hold 25 records of 300 bytes or a hundred keys. Inner nodes
+    /// take only one page, about 70 children, because they are rewritten for every dirty leaf below
+    /// them.
     pub const DEFAULT: Shape = Shape { leaf_bytes: 8192, inner_bytes: 4096 };
     #[cfg(any(test, fuzzing))]
     pub const TINY: Shape = Shape { leaf_bytes: 192, inner_bytes: 320 };
@@ -27,24 +29,24 @@ impl Shape {
     }
 }
 
-/// Bytes of nodes that no file holds yet, over all trees of a store and the views of them.
+/// Counts the bytes of unwritten nodes in all trees and views of a store.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub dirty_bytes: AtomicU64,
 }
 
-/// One node. Shared ones (`Arc` count above one) and written ones never change; the single
-/// writer changes the others in place.
+/// One node. A node that is shared (its `Arc` count is above one) or written never changes. The
+/// writer modifies all other nodes in place.
 #[derive(Debug)]
 pub(super) struct Node {
-    /// 0 for a leaf; children of level n are at level n - 1.
+    /// 0 for a leaf. The children of a node at level n are at level n - 1.
     pub level: u8,
     pub body: Slotted,
-    /// Children that are in memory because they are, or were, dirty; parallel to the entries of
-    /// `body`, whose record is stale in its page reference while the child here is `Some`. Empty
-    /// in leaves and in nodes read from the file.
+    /// The children that are held in memory because they are or were dirty, parallel to the entries
+    /// of `body`. While a child is `Some`, the page reference in its record is stale. Empty in
+    /// leaves and in nodes read from the file.
     pub kids: Vec<Option<Arc<Node>>>,
-    /// Where the node is in the file, once a checkpoint or a loader has given it a place.
+    /// The node's location in the file, once a checkpoint or bulk loader has assigned one.
     written: OnceLock<PageRef>,
     charged: u64,
     counters: Arc<Counters>,
@@ -75,7 +77,7 @@ impl Node {
         Node { level, body, kids: Vec::new(), written, charged: 0, counters: Arc::clone(counters) }
     }
 
-    /// A dirty copy for the writer; the children stay shared.
+    /// Returns a dirty copy for the writer. The children stay shared.
     fn copy(&self) -> Node {
         let mut kids = self.kids.clone();
         if self.level > 0 {
@@ -93,12 +95,12 @@ impl Node {
     pub fn kid(&self, i: usize) -> Option<&Arc<Node>> {
         self.kids.get(i).and_then(Option::as_ref)
     }
-    /// Memory the node holds, its children's not included.
+    /// Returns the memory used by this node, excluding its children.
     pub fn bytes(&self) -> usize {
         self.body.buffer_bytes() + 8 * self.kids.capacity() + NODE_OVERHEAD_BYTES
     }
 
-    /// Entries and live entries of the subtree.
+    /// Returns the number of entries and of live entries in the subtree.
     pub fn totals(&self) -> (u64, u64) {
         if self.is_leaf() {
             return (self.body.len() as u64, self.body.live() as u64);
@@ -108,13 +110,14 @@ impl Node {
         })
     }
 
-    /// The record a parent keeps of this node while it is dirty.
+    /// Returns the parent's record for this node, with a placeholder reference if the node is
+    /// dirty.
     pub fn record(&self) -> ChildRecord {
         let (entries, live) = self.totals();
         ChildRecord { page: self.written().unwrap_or(ChildRecord::UNWRITTEN), entries, live }
     }
 
-    /// Brings the store's count of dirty bytes up to date after a change of this node's size.
+    /// Updates the store's count of dirty bytes after this node's size has changed.
     pub fn recharge(&mut self) {
         assert!(self.written.get().is_none(), "a written node has changed");
         let bytes = self.bytes() as u64;
@@ -129,7 +132,8 @@ impl Node {
         self.charged = bytes;
     }
 
-    /// Notes the place a checkpoint has given to this node: it is clean from now on.
+    /// Records the location that a checkpoint has assigned to this node, which makes the node
+    /// clean.
     pub fn set_written(&self, at: PageRef) {
         assert!(self.written.set(at).is_ok(), "a node is written twice");
         self.counters.dirty_bytes.fetch_sub(self.charged, Ordering::Relaxed);
@@ -144,9 +148,10 @@ impl Drop for Node {
     }
 }
 
-/// The node in `slot` for changing: in place when nobody else can see it, else a copy.
+/// Returns the node in `slot` for modification, after replacing it with a copy if it is shared or
+/// written.
 pub(super) fn make_mut(slot: &mut Arc<Node>) -> &mut Node {
-    // Nobody holds weak references: a count of one is ours, and only we could raise it.
+    // There are no weak references, so with a count of one no other thread can obtain the node.
     let alone = Arc::strong_count(slot) == 1 && slot.written.get().is_none();
     if !alone {
         *slot = Arc::new(slot.copy());
@@ -154,14 +159,15 @@ pub(super) fn make_mut(slot: &mut Arc<Node>) -> &mut Node {
     Arc::get_mut(slot).expect("nobody else has seen this node")
 }
 
-/// A reference to a node from above.
+/// A reference to a node, either in memory or in the file.
 #[derive(Clone, Debug)]
 pub(super) enum Child {
     Mem(Arc<Node>),
     Page(PageRef),
 }
 
-/// A whole tree at one moment. `child` is `None` exactly when the tree is empty.
+/// The root and the totals of one version of a tree. `child` is `None` exactly when the tree is
+/// empty.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Root {
     pub child: Option<Child>,
@@ -169,13 +175,14 @@ pub(super) struct Root {
     pub level: u8,
     pub entries: u64,
     pub live: u64,
-    /// Pages that a checkpoint of the tree would use. Of a tree from before that was counted, those that
-    /// it has grown by since.
+    /// Number of pages that a checkpoint of the tree would use. For a tree stored by a release that
+    /// did not count pages, this is only the growth since then.
     pub pages: i64,
 }
 
 impl Root {
-    /// Where the root is in the file: `None` when it is dirty or the tree is empty.
+    /// Returns the root's location in the file, or `None` if the root is dirty or the tree is
+    /// empty.
     pub fn page(&self) -> Option<PageRef> {
         match &self.child {
             Some(Child::Mem(node)) => node.written(),
@@ -185,9 +192,12 @@ impl Root {
     }
 }
 
-/// What a tree holds under a key.
+/// The value and live flag that a tree holds for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
+    /// The stored value.
     pub value: Bytes,
+    /// Whether the entry was put as live. Trees count live entries separately; see
+    /// `View::count_live`.
     pub live: bool,
 }

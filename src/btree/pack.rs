@@ -1,8 +1,8 @@
-//! Leaves that removals have left half empty, filled again.
+//! Merges leaves that removals have left partly empty.
 //!
-//! Where keys only ever come at the end nothing else would fill them, and a tree of old versions would
-//! stay as long as it was. Leaves are put together anew only next to others that a checkpoint has to write
-//! anyway: packing reads nothing and writes less.
+//! In a tree that only grows at the end, inserts never refill such leaves, so a tree of old
+//! versions would not shrink after a compaction. Only runs of adjacent dirty leaves are merged. A
+//! checkpoint has to write those anyway, so packing reads nothing and reduces what is written.
 
 use super::insert::separator;
 use super::node::{Child, Counters, Node, Root, make_mut};
@@ -18,7 +18,7 @@ pub(super) fn pack(pager: &Pager, root: &mut Root, from: &[u8], to: &[u8]) {
     }
 }
 
-/// `grown` follows the pages that the tree needs.
+/// Packs the dirty leaves of a subtree. Adds the change in the tree's page count to `grown`.
 fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown: &mut i64) {
     if slot.is_leaf() || slot.written().is_some() {
         return;
@@ -32,7 +32,7 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
         }
         return;
     }
-    // From the last run to the first: packing one moves what comes after it.
+    // Go from the last run to the first, because packing a run shifts the children after it.
     let mut end = range.end;
     while end > range.start {
         let run = (range.start..end).rev().take_while(|&i| is_dirty(slot.kid(i))).count();
@@ -43,7 +43,7 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
     }
 }
 
-/// Puts the leaves of a run together anew if fewer will do.
+/// Repacks a run of adjacent leaves if their entries fit in fewer leaves.
 fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut i64) {
     let leaves: Vec<_> = run.clone().map(|i| slot.kid(i).expect("it is dirty").clone()).collect();
     let max = pager.shape.max_bytes(0);
@@ -64,7 +64,8 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
         body.push(&key, &pair[1].record().encode(), false);
     }
     keep(&mut body, run.end..old.len());
-    // What tells the new leaves apart may be longer, and a tree has a node at its root for two at least.
+    // The new separators may be too long for the parent, and the parent, which may be the root,
+    // must keep at least two children.
     let fits = body.used_bytes() <= old.used_bytes().max(pager.shape.max_bytes(1));
     if !fits || packed.len() == leaves.len() || body.len() < 2 {
         return;
@@ -80,7 +81,7 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
     node.recharge();
 }
 
-/// The entries of the leaves, in as few as hold them.
+/// Copies the entries of `leaves` into as few new leaves as possible.
 fn filled(leaves: &[Arc<Node>], max: usize, counters: &Arc<Counters>) -> Vec<Arc<Node>> {
     let mut packed = Vec::new();
     let mut part: Vec<(&Slotted, usize)> = Vec::new();

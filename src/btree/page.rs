@@ -1,39 +1,39 @@
-//! The bytes of a node, in memory and on disk alike.
+//! The slotted-page layout of a node, which is the same in memory and on disk.
 //!
-//! A node is a header, an array of slots growing upward and a heap of entries growing downward.
-//! A slot holds the distance of its entry from the *end* of the buffer, so that a buffer can be
-//! made longer or shorter by moving the two halves, without touching a slot. Leaves and inner
-//! nodes share this layout; an inner node's values are `ChildRecord`s of fixed size.
+//! A node consists of a header, an array of slots that grows upward, and a heap of entries that
+//! grows downward. A slot holds its entry's distance from the *end* of the buffer, so the buffer
+//! can be resized by moving the two halves without changing any slot. Leaves and inner nodes share
+//! this layout. An inner node's values are fixed-size `ChildRecord`s.
 //!
-//! Nothing here knows files, trees or threads. Bytes from a disk become a `Slotted` only through
-//! `Slotted::from_page`, which checks everything that the accessors later rely on, so that no
-//! page can make them panic.
+//! Bytes from disk become a `Slotted` only through `Slotted::from_page`. It validates everything
+//! that the accessors rely on, so no page can make them panic.
 
 use bytes::{Bytes, BytesMut};
 use std::cmp::Ordering;
 
-/// The unit of allocation, and of everything that is aligned in the file.
+/// Size of a page, the unit of allocation and alignment in the file.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// Bytes before the first slot. See the drawing in `mod.rs`.
+/// Size of the header before the first slot. The format is drawn in `mod.rs`.
 pub(super) const HEADER_BYTES: usize = 32;
 const SLOT_BYTES: usize = 4;
-/// The top bit of a slot: the entry counts as live.
+/// The top bit of a slot, which is set if the entry is live.
 const LIVE: u32 = 1 << 31;
 /// First byte of every node page.
 const NODE_MAGIC: u8 = 0xb7;
-/// No tree is higher: 24 levels of fan-out two would be 16 million entries of 2 MiB each.
+/// Maximum level of a node. No real tree reaches it: even with a fan-out of two, 24 levels would
+/// hold 16 million entries of 2 MiB each.
 pub(super) const LEVEL_MAX: u8 = 40;
 
-/// Where a node lies in the file, and what its bytes must be: the checkpoint that wrote it and
-/// the CRC of the whole extent. It sits in the parent, so that a page that is rotten, torn, in
-/// the wrong place or was never written is noticed when it is read.
+/// The location of a node in the file, with the checkpoint that wrote it and the CRC of its whole
+/// extent. The reference is stored in the parent, so a read detects bit rot and torn, misdirected
+/// or lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PageRef {
-    /// Number of the first page; pages 0 and 1 are the metas, so 0 never names a node.
+    /// Number of the first page. Pages 0 and 1 are the meta pages, so 0 never refers to a node.
     pub page: u64,
     pub checkpoint: u64,
     pub crc: u32,
-    /// Pages of the extent, at least 1.
+    /// Length of the extent in pages, at least 1.
     pub pages: u32,
 }
 
@@ -59,11 +59,11 @@ impl PageRef {
     }
 }
 
-/// What an inner node holds per child. `page` is meaningless while the child is dirty.
+/// An inner node's record of one child. `page` is meaningless while the child is dirty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChildRecord {
     pub page: PageRef,
-    /// Entries, and live ones among them, in the whole subtree.
+    /// Number of entries in the child's subtree. `live` counts the live ones among them.
     pub entries: u64,
     pub live: u64,
 }
@@ -95,7 +95,7 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a slice of eight bytes"))
 }
 
-/// Bytes of a length prefix: seven bits per byte, low ones first.
+/// Returns the size of a length prefix, a varint with seven bits per byte, low bits first.
 fn len_bytes(len: usize) -> usize {
     match len {
         0..0x80 => 1,
@@ -117,7 +117,8 @@ fn put_len(out: &mut [u8], at: usize, mut len: usize) -> usize {
     at + 1
 }
 
-/// A length and where the bytes after it start. The page was checked: this stays inside.
+/// Decodes the length prefix at `at`, and returns it with the offset after it. The page must have
+/// been validated.
 #[inline]
 fn get_len(bytes: &[u8], at: usize) -> (usize, usize) {
     let first = bytes[at];
@@ -136,7 +137,7 @@ fn get_len(bytes: &[u8], at: usize) -> (usize, usize) {
     }
 }
 
-/// As `get_len`, for bytes nobody has looked at yet.
+/// Like `get_len`, but for unvalidated bytes. Returns `None` if the prefix is malformed.
 fn check_len(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let (mut len, mut at) = (0u64, at);
     for shift in 0..5 {
@@ -150,19 +151,19 @@ fn check_len(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     None
 }
 
-/// Heap bytes of one entry.
+/// Returns the heap bytes of an entry with the given key and value lengths.
 pub(super) fn entry_bytes(key: usize, value: usize) -> usize {
     len_bytes(key) + key + len_bytes(value) + value
 }
 
-/// A node's bytes with the counts that are needed at every step taken out of the header.
+/// A node's bytes, with the frequently used counts from the header kept as fields.
 ///
 /// Invariants: `HEADER_BYTES + 4 * count + heap <= buf.len()`; every slot's distance is in
-/// `1..=heap`; keys ascend; `dead <= heap` counts heap bytes no slot points at; `live` counts
-/// the slots with the live bit.
+/// `1..=heap`; keys ascend; `dead <= heap` counts the heap bytes that no slot points to; `live`
+/// counts the slots with the live bit.
 ///
-/// The buffer is a `Bytes`, so that readers get slices of it. Editing takes it back when nobody
-/// holds a slice (the usual case, no copy) and copies it otherwise.
+/// The buffer is a `Bytes`, so readers can hold slices of it. An edit works in place if no slice
+/// exists, which is the usual case, and copies the buffer otherwise.
 #[derive(Clone, Debug)]
 pub(super) struct Slotted {
     buf: Bytes,
@@ -178,7 +179,7 @@ impl Slotted {
         Slotted { buf: Bytes::from(vec![0; bytes]), count: 0, heap: 0, dead: 0, live: 0 }
     }
 
-    /// A copy nobody else has a slice of.
+    /// Returns a copy with a buffer of its own.
     pub fn unshared(&self) -> Slotted {
         Slotted { buf: Bytes::from(self.buf.to_vec()), ..*self }
     }
@@ -189,15 +190,15 @@ impl Slotted {
     pub fn live(&self) -> usize {
         self.live
     }
-    /// Length of the buffer, used or not.
+    /// Returns the length of the buffer, including unused space.
     pub fn buffer_bytes(&self) -> usize {
         self.buf.len()
     }
-    /// What the node would need if it were packed.
+    /// Returns the size that the node would have without holes or free space.
     pub fn used_bytes(&self) -> usize {
         HEADER_BYTES + SLOT_BYTES * self.count + self.heap - self.dead
     }
-    /// What entry `i` adds to `used_bytes`.
+    /// Returns the bytes that entry `i` contributes to `used_bytes`.
     pub fn entry_cost(&self, i: usize) -> usize {
         let start = self.start(i);
         let (key, at) = get_len(&self.buf, start);
@@ -231,7 +232,7 @@ impl Slotted {
         let (from, to) = self.value_range(i);
         &self.buf[from..to]
     }
-    /// Where in the buffer the value begins.
+    /// Returns the offset of value `i` in the buffer.
     #[cfg(any(test, feature = "inside"))]
     pub fn value_offset(&self, i: usize) -> usize {
         self.value_range(i).0
@@ -239,12 +240,12 @@ impl Slotted {
     pub fn is_live(&self, i: usize) -> bool {
         self.slot(i) & LIVE != 0
     }
-    /// The key as a slice that keeps the buffer alive.
+    /// Returns key `i` as a slice that keeps the buffer alive.
     pub fn key_shared(&self, i: usize) -> Bytes {
         let (len, at) = get_len(&self.buf, self.start(i));
         self.buf.slice(at..at + len)
     }
-    /// The value as a slice that keeps the buffer alive.
+    /// Returns value `i` as a slice that keeps the buffer alive.
     pub fn value_shared(&self, i: usize) -> Bytes {
         let (from, to) = self.value_range(i);
         self.buf.slice(from..to)
@@ -253,7 +254,7 @@ impl Slotted {
         ChildRecord::decode(self.value(i))
     }
 
-    /// Live entries among the first `end`.
+    /// Counts the live entries among the first `end` entries.
     pub fn live_before(&self, end: usize) -> usize {
         assert!(end <= self.count, "live entries before {end} of {}", self.count);
         if end == self.count {
@@ -264,7 +265,7 @@ impl Slotted {
         slots.chunks_exact(SLOT_BYTES).filter(|slot| slot[SLOT_BYTES - 1] & 0x80 != 0).count()
     }
 
-    /// Where `key` is, or where it would be inserted.
+    /// Returns the position of `key`, or as an error the position at which it would be inserted.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let buf = &self.buf[..];
         let end = buf.len();
@@ -274,7 +275,7 @@ impl Slotted {
             &buf[at..at + len]
         };
         let (mut low, mut high) = (0, self.count);
-        // Appends at the right edge are the most frequent writes: look there first.
+        // Appends at the right edge are the most frequent writes, so check the last key first.
         if high > 0 {
             match key.cmp(key_at(high - 1)) {
                 Ordering::Greater => return Err(high),
@@ -293,8 +294,8 @@ impl Slotted {
         Err(low)
     }
 
-    /// The child of an inner node whose range holds `key`. Keys are lower bounds and the first
-    /// one is empty, "from the beginning".
+    /// Returns the position of the child whose key range contains `key`. An inner node's keys are
+    /// lower bounds, and the first one is empty.
     pub fn child_for(&self, key: &[u8]) -> usize {
         match self.search(key) {
             Ok(i) => i,
@@ -304,16 +305,16 @@ impl Slotted {
 
     fn edit<R>(&mut self, change: impl FnOnce(&mut [u8]) -> R) -> R {
         let buf = std::mem::take(&mut self.buf);
-        // A reader may hold a slice: then this node gets bytes of its own.
+        // Copy the buffer if a reader still holds a slice of it.
         let mut buf = buf.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         let result = change(&mut buf);
         self.buf = buf.freeze();
         result
     }
 
-    /// Makes room for one more entry of `need` heap bytes, in a buffer of at most `max` bytes.
-    /// An entry alone in its node may have any size. `false` when it does not fit.
-    fn make_room(&mut self, need: usize, slots: usize, max: usize) -> bool {
+    /// Compacts or grows the buffer, up to `max` bytes, to fit `need` more heap bytes and `slots`
+    /// more slots. Returns false if they do not fit. A node's only entry may have any size.
+    fn ensure_capacity(&mut self, need: usize, slots: usize, max: usize) -> bool {
         let fixed = HEADER_BYTES + SLOT_BYTES * (self.count + slots);
         if fixed + self.heap + need <= self.buf.len() {
             return true;
@@ -322,7 +323,8 @@ impl Slotted {
         if packed > max && self.count + slots > 1 {
             return false;
         }
-        // Packing pays when it frees an eighth; otherwise grow, up to the limit.
+        // Compact in place if that leaves an eighth of the buffer free. Otherwise grow, up to the
+        // limit.
         if packed + self.buf.len() / 8 <= self.buf.len() {
             self.rebuild(self.buf.len());
         } else {
@@ -336,12 +338,12 @@ impl Slotted {
     fn rebuild(&mut self, bytes: usize) {
         let mut fresh = vec![0; bytes];
         self.heap = self.pack_into(&mut fresh);
-        // Without spare capacity, taking a `Bytes` back for editing never allocates.
+        // The `Vec` has no spare capacity, so making the `Bytes` mutable again never allocates.
         self.buf = Bytes::from(fresh);
         self.dead = 0;
     }
 
-    /// Copies slots and entries into `out`, without holes between them. Returns the heap's bytes.
+    /// Copies the slots and entries into `out` without holes. Returns the size of the new heap.
     fn pack_into(&self, out: &mut [u8]) -> usize {
         let (end, mut heap) = (out.len(), 0);
         for i in 0..self.count {
@@ -354,7 +356,7 @@ impl Slotted {
         heap
     }
 
-    /// Inserts before entry `i`. `false`, and nothing changed, when the node is full.
+    /// Inserts an entry before position `i`. Returns false and changes nothing if the node is full.
     pub fn try_insert(
         &mut self,
         i: usize,
@@ -366,7 +368,7 @@ impl Slotted {
         assert!(i <= self.count, "insert at {i} of {}", self.count);
         let size = entry_bytes(key.len(), value.len());
         assert!(self.heap + size < LIVE as usize, "a node of 2 GiB");
-        if !self.make_room(size, 1, max) {
+        if !self.ensure_capacity(size, 1, max) {
             return false;
         }
         let (count, heap) = (self.count, self.heap + size);
@@ -382,13 +384,13 @@ impl Slotted {
         true
     }
 
-    /// Appends as the last entry; the caller has made the buffer large enough.
+    /// Appends an entry, with no limit on the node's size. Callers size the buffer in advance.
     pub fn push(&mut self, key: &[u8], value: &[u8], live: bool) {
         let pushed = self.try_insert(self.count, key, value, live, usize::MAX);
         assert!(pushed, "a node without a limit is full");
     }
 
-    /// Replaces the value and liveness of entry `i`. `false`, and nothing changed, when the node
+    /// Replaces the value and live flag of entry `i`. Returns false and changes nothing if the node
     /// is full.
     pub fn try_replace(&mut self, i: usize, value: &[u8], live: bool, max: usize) -> bool {
         let (from, to) = self.value_range(i);
@@ -398,20 +400,20 @@ impl Slotted {
             return true;
         }
         let old = self.entry_cost(i) - SLOT_BYTES;
-        // A copy, not a slice: a slice would make the edit below copy the whole node.
+        // Copy the key, because holding a slice would make the edit below copy the whole node.
         let key = self.key(i).to_vec();
         let size = entry_bytes(key.len(), value.len());
         assert!(self.heap + size < LIVE as usize, "a node of 2 GiB");
         if self.count == 1 {
-            // Alone in its node, maybe in a large extent: size the buffer anew.
+            // The only entry may have needed a large extent, so allocate a buffer for the new size.
             let bytes = HEADER_BYTES + SLOT_BYTES + size;
             let mut fresh = Slotted::with_capacity(bytes.next_multiple_of(64).min(max).max(bytes));
             fresh.push(&key, value, live);
             *self = fresh;
             return true;
         }
-        // The old entry's bytes count as a hole from now on, so that packing can use them; the
-        // slot is out of the way while the buffer may be rebuilt.
+        // The old entry is removed first, so that compaction can reuse its bytes and no stale slot
+        // remains if the buffer is rebuilt. Check the size before changing anything.
         if self.used_bytes() - old + size > max {
             return false;
         }
@@ -455,7 +457,7 @@ impl Slotted {
         }
     }
 
-    /// The entries `from..to` of this node in a node of their own, with `slack` spare bytes.
+    /// Copies the entries `from..to` into a new node with `slack` spare bytes.
     pub fn extract(&self, from: usize, to: usize, slack: usize) -> Slotted {
         let bytes: usize = (from..to).map(|i| self.entry_cost(i)).sum();
         let mut part = Slotted::with_capacity(HEADER_BYTES + bytes + slack);
@@ -465,8 +467,8 @@ impl Slotted {
         part
     }
 
-    /// Whether no byte belongs to two entries, for `verify`.
-    pub fn entries_are_apart(&self) -> bool {
+    /// Returns true if no two entries overlap. Used by `verify`.
+    pub fn entries_are_disjoint(&self) -> bool {
         let mut starts: Vec<(usize, usize)> = (0..self.count)
             .map(|i| (self.start(i), self.start(i) + self.entry_cost(i) - SLOT_BYTES))
             .collect();
@@ -474,13 +476,13 @@ impl Slotted {
         starts.windows(2).all(|pair| pair[0].1 <= pair[1].0)
     }
 
-    /// Pages that the node takes on disk.
+    /// Returns the number of pages that the node takes on disk.
     pub fn pages(&self) -> u32 {
         u32::try_from(self.used_bytes().div_ceil(PAGE_BYTES)).expect("a node is below 2 GiB")
     }
 
-    /// Appends the packed image for the extent at `page` to `out`; returns where in `out` it is.
-    /// The values of an inner node come from `record`.
+    /// Appends the node's on-disk image for the extent at `page` to `out`, and returns its range in
+    /// `out`. For an inner node, `record` supplies the child records that must be replaced.
     pub fn encode(
         &self,
         level: u8,
@@ -521,8 +523,8 @@ impl Slotted {
         from..from + bytes
     }
 
-    /// Checks the bytes of an extent and takes them as a node of `level`. Everything that the
-    /// accessors index with is verified here; the order of keys is `verify`'s business.
+    /// Validates the bytes of an extent as a node of `level`. This checks every offset that the
+    /// accessors use. The order of keys is checked only by `verify`.
     pub fn from_page(
         buf: Bytes,
         level: u8,
@@ -545,11 +547,11 @@ impl Slotted {
             return wrong("checkpoint", checkpoint, u64_at(&buf, 16));
         }
         let (count, heap) = (u32_at(&buf, 4) as usize, u32_at(&buf, 24) as usize);
-        let room = buf.len() - HEADER_BYTES;
-        if count == 0 || count > room / SLOT_BYTES || heap > room - SLOT_BYTES * count {
+        let capacity = buf.len() - HEADER_BYTES;
+        if count == 0 || count > capacity / SLOT_BYTES || heap > capacity - SLOT_BYTES * count {
             return wrong(
                 "a node size in bytes of at most",
-                room as u64,
+                capacity as u64,
                 (SLOT_BYTES * count + heap) as u64,
             );
         }
@@ -588,7 +590,7 @@ fn set_slot(buf: &mut [u8], i: usize, slot: u32) {
     buf[at..at + SLOT_BYTES].copy_from_slice(&slot.to_le_bytes());
 }
 
-/// Writes an entry whose first byte is `distance` from the end.
+/// Writes an entry that starts `distance` bytes before the end of `buf`.
 fn write_entry(buf: &mut [u8], distance: usize, key: &[u8], value: &[u8]) {
     let at = buf.len() - distance;
     let at = put_len(buf, at, key.len());

@@ -1,4 +1,4 @@
-//! From page references to nodes: the cache in front, the file behind, and every check between.
+//! Resolves page references to nodes, from the cache or by reading and validating the file.
 
 use super::cache::Cache;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
@@ -15,21 +15,21 @@ pub(super) struct Pager {
     pub cache: Cache,
     pub counters: Arc<Counters>,
     pub shape: Shape,
-    /// What nodes in memory may take, dirty ones included.
+    /// Memory budget for all nodes, including dirty ones, in bytes.
     pub cache_bytes: usize,
-    /// Length of the file in pages: no reference may point after it.
+    /// Length of the file in pages. References beyond it are invalid.
     pub file_pages: AtomicU64,
 }
 
 impl Pager {
-    /// What the clean nodes may take: what the dirty ones leave, but always an eighth, so that a
-    /// checkpoint that lags cannot starve the readers.
+    /// Returns the memory budget for clean nodes: whatever the dirty nodes leave, but at least an
+    /// eighth of the total, so that a lagging checkpoint cannot starve readers.
     fn clean_limit(&self) -> usize {
         let dirty = self.counters.dirty_bytes.load(Ordering::Relaxed) as usize;
         self.cache_bytes.saturating_sub(dirty).max(self.cache_bytes / 8)
     }
 
-    /// Lets go of clean nodes for whose room dirty ones have grown.
+    /// Evicts clean nodes to make up for the growth of dirty nodes.
     pub fn settle(&self) {
         self.cache.shrink(self.clean_limit());
     }
@@ -39,7 +39,7 @@ impl Pager {
         self.cache.insert(at, node, self.clean_limit());
     }
 
-    /// The node at `at`, which must be of `level`.
+    /// Returns the node at `at`, which must be at `level`, and caches it.
     pub fn load(&self, at: &PageRef, level: u8) -> Result<Arc<Node>, StorageError> {
         if let Some(node) = self.cache.get(at)
             && node.level == level
@@ -51,7 +51,8 @@ impl Pager {
         Ok(node)
     }
 
-    /// As `load`, for walks that would only push useful nodes out of the cache.
+    /// Like `load`, but does not add the node to the cache. For scans that would only evict useful
+    /// nodes.
     pub fn load_once(&self, at: &PageRef, level: u8) -> Result<Arc<Node>, StorageError> {
         match self.cache.get(at) {
             Some(node) if node.level == level => Ok(node),
@@ -70,7 +71,7 @@ impl Pager {
         Ok(Node::clean(level, body, *at, &self.counters))
     }
 
-    /// The bytes of an extent, which are what the reference says they are.
+    /// Reads an extent, after checking its bounds, and verifies its CRC against the reference.
     pub fn read_extent(&self, at: &PageRef) -> Result<Bytes, StorageError> {
         let pages = self.file_pages.load(Ordering::Acquire);
         let end = at.page.checked_add(u64::from(at.pages));
@@ -92,7 +93,7 @@ impl Pager {
         StorageError::corrupt(self.file.path(), offset, expected, found)
     }
 
-    /// The root node of a tree, or `None` when the tree is empty.
+    /// Returns the root node of a tree, or `None` if the tree is empty.
     pub fn root(&self, root: &Root) -> Result<Option<Arc<Node>>, StorageError> {
         match &root.child {
             None => Ok(None),
@@ -101,7 +102,7 @@ impl Pager {
         }
     }
 
-    /// The child `i` of an inner node.
+    /// Returns child `i` of an inner node.
     pub fn child(&self, node: &Node, i: usize) -> Result<Arc<Node>, StorageError> {
         assert!(node.level > 0, "a leaf has no children");
         match node.kid(i) {
@@ -110,13 +111,15 @@ impl Pager {
         }
     }
 
-    /// What one walk may add to the cache. One over everything leaves others their nodes, and takes little memory;
-    /// walks that come again find more each time.
+    /// Returns the bytes that one scan may add to the cache. With this limit a full scan uses
+    /// little memory and leaves other readers' nodes cached, while a repeated scan finds more of
+    /// its nodes cached each time.
     pub fn walk_bytes(&self) -> usize {
         self.cache_bytes / 24
     }
 
-    /// As `child`, and a leaf that has to be read is kept only while the walk has `bytes_left`.
+    /// Like `child`, but caches a newly read leaf only while the scan has `bytes_left` in its
+    /// budget.
     pub fn child_on_walk(
         &self,
         node: &Node,
@@ -138,8 +141,8 @@ impl Pager {
         Ok(leaf)
     }
 
-    /// The inner node in `slot` for changing, its child `i` in memory. The child is read first:
-    /// after an error the node is as it was.
+    /// Returns the inner node in `slot` for modification, with its child `i` in memory. The child
+    /// is read first, so an error leaves the node unchanged.
     pub fn parent_mut<'a>(
         &self,
         slot: &'a mut Arc<Node>,

@@ -1,8 +1,8 @@
-//! Moving a tree out of the file's tail, so that the tail can be cut off.
+//! Moves a tree's nodes out of the file's tail, so that the tail can be truncated.
 //!
-//! A checkpoint puts dirty nodes on the lowest free pages. So to move a node it is enough to make
-//! it, and the path to it, dirty without changing anything in it. Only the writer can do that:
-//! anybody else would leave it with references to the old place.
+//! A checkpoint writes dirty nodes to the lowest free pages. To move a node, it is therefore enough
+//! to mark it and its ancestors as dirty, without changing their contents. Only the tree's writer
+//! can do this, since it would otherwise keep references to the old pages.
 
 use super::node::{Child, Node, Root, make_mut};
 use super::page::PageRef;
@@ -10,7 +10,7 @@ use super::pager::Pager;
 use crate::types::StorageError;
 use std::sync::Arc;
 
-/// A node to move: its level, and a key of its range.
+/// A node to move, identified by its level and a key in its range.
 struct Victim {
     level: u8,
     key: Vec<u8>,
@@ -18,16 +18,15 @@ struct Victim {
 
 struct Search<'a> {
     pager: &'a Pager,
-    /// Nodes that reach beyond this page are to move.
+    /// Nodes that extend beyond this page must move.
     limit: u64,
     from: &'a [u8],
     budget: usize,
     victims: Vec<Victim>,
 }
 
-/// Makes nodes beyond page `limit` dirty, looking at nodes of about `budget` pages from key `from`
-/// on.
-/// Returns where to go on; `None` at the end of the tree.
+/// Marks the nodes beyond page `limit` as dirty, examining about `budget` pages of nodes from key
+/// `from` on. Returns the key at which to continue, or `None` at the end of the tree.
 pub(super) fn relocate(
     pager: &Pager,
     root: &mut Root,
@@ -36,15 +35,15 @@ pub(super) fn relocate(
     budget: usize,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
-    // Enough to get down to a leaf on every call, whatever the caller gives: no call stands still.
+    // Always allow enough to reach a leaf, so that every call makes progress.
     let budget = budget.max(2 * usize::from(node.level) + 2);
     let mut search = Search { pager, limit, from, budget, victims: Vec::new() };
     if node.written().is_some_and(|at| search.is_beyond(&at)) {
         search.victims.push(Victim { level: node.level, key: from.to_vec() });
     }
-    let next = search.look(&node, b"")?;
+    let next = search.collect_victims(&node, b"")?;
     if !search.victims.is_empty() {
-        // The root's own reference would make the node look shared.
+        // Drop the root's own reference, which would make the node look shared.
         root.child = None;
         let touched = search.victims.iter().try_for_each(|victim| touch(pager, &mut node, victim));
         root.child = Some(Child::Mem(node));
@@ -58,9 +57,9 @@ impl Search<'_> {
         at.page.saturating_add(u64::from(at.pages)) > self.limit
     }
 
-    /// Notes the children of `node` that are to move. Returns the key to go on from when the
-    /// budget is spent. Leaves are not read: their parents know where they are.
-    fn look(&mut self, node: &Node, lower: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+    /// Collects the descendants of `node` that must move. Returns the key at which to continue if
+    /// the budget runs out. Leaves are not read, because their parents hold their locations.
+    fn collect_victims(&mut self, node: &Node, lower: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         if node.is_leaf() {
             return Ok(None);
         }
@@ -80,11 +79,11 @@ impl Search<'_> {
             if node.level > 1 {
                 self.budget = self.budget.saturating_sub(1);
                 let next = match (kid, at) {
-                    (Some(kid), _) => self.look(kid, lower)?,
+                    (Some(kid), _) => self.collect_victims(kid, lower)?,
                     (None, at) => {
                         let at = at.expect("a child that is not in memory has a page");
                         let kid = self.pager.load_once(&at, node.level - 1)?;
-                        self.look(&kid, lower)?
+                        self.collect_victims(&kid, lower)?
                     }
                 };
                 if next.is_some() {
@@ -96,7 +95,7 @@ impl Search<'_> {
     }
 }
 
-/// Makes the path to a node, and the node, dirty.
+/// Marks a node and its ancestors as dirty.
 fn touch(pager: &Pager, slot: &mut Arc<Node>, victim: &Victim) -> Result<(), StorageError> {
     if slot.level <= victim.level {
         make_mut(slot);

@@ -1,16 +1,16 @@
-//! Reserves disk space before pages are written, because a write that fails cannot be retried.
+//! Reserves disk space before pages are written, because a failed write cannot be retried.
 //!
-//! The caller names the extents that it will write. The allocator forecasts where they will go, and the file is
-//! extended to cover them with `fallocate`, which can fail without harm. So the file may be a few pages longer than
-//! the allocator knows.
+//! The caller lists the extents that it will write. The allocator forecasts where they will go, and
+//! the file is extended to cover them with `fallocate`, which can fail harmlessly. The file may
+//! therefore be a few pages longer than the allocator knows.
 //!
-//! The *reserve file* beside the store holds space that another program cannot take. It has no contents, and shrinks
-//! when a checkpoint finds no other room.
+//! The *reserve file* next to the store holds disk space that other programs cannot take. It has no
+//! contents, and shrinks when a checkpoint finds no other space.
 
 use super::allocator::CHUNK_PAGES;
 use super::node::{Child, Node};
 use super::page::PAGE_BYTES;
-use super::store::{Store, StoreInner, doubt_path, read_metas};
+use super::store::{Store, StoreInner, unsynced_marker_path, read_metas};
 use super::tree::{TreeKind, View};
 use crate::io::{Disk, File, OpenMode};
 use crate::types::{GroupId, StorageError};
@@ -18,41 +18,44 @@ use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 const PAGE: u64 = PAGE_BYTES as u64;
-/// A node with small entries takes at most this many pages.
+/// Maximum number of pages of a node with small entries.
 const NODE_PAGES: u32 = 2;
-/// Fewer entries than a node of the catalogue holds on average.
+/// A low estimate of the average number of entries in a catalogue node.
 const CATALOGUE_ENTRIES_PER_NODE: u64 = 48;
-/// Catalogue nodes that one checkpoint may move out of the file's tail, and the paths to them.
+/// Maximum number of catalogue nodes that one checkpoint moves out of the file's tail, including
+/// their ancestors.
 const CATALOGUE_NODES_MOVED: u64 = 272;
-/// Nodes that a bulk loader holds in memory, one per level, and those of the trees that it finishes.
+/// Allowance for the nodes that bulk loaders hold in memory, one per level, and write when they
+/// finish.
 const LOADER_NODES: usize = 32;
 
-/// The extents, in pages, for which space is reserved.
+/// The sizes in pages of the extents for which space is reserved.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
     pub checkpoint: Vec<u32>,
     pub load: Vec<u32>,
 }
 
-/// Space inside the file that can take new pages.
+/// Space inside the store file that can be reused for new pages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reusable {
-    /// Free now.
+    /// Bytes that are free now.
     pub free_bytes: u64,
-    /// Free after the next checkpoint, which may be an empty one.
+    /// Bytes that become free with the next checkpoint, even an empty one.
     pub releasable_bytes: u64,
 }
 
 impl StoreInner {
-    /// Lock it before `space`.
+    /// Locks the reservations. This lock must be taken before `space`.
     pub fn reserved(&self) -> MutexGuard<'_, Reserved> {
         self.reserved.lock().expect("no holder panics")
     }
 }
 
 impl Store {
-    /// Reserves space for a checkpoint of `trees` that lists `groups` groups. Returns the bytes that are missing: 0
-    /// if the checkpoint may begin. With `is_short` it fills every hole before it extends the file.
+    /// Reserves disk space for a checkpoint of `trees` with metadata for `groups` groups. Returns
+    /// the number of bytes that could not be reserved; the checkpoint may begin if that is 0. With
+    /// `is_short`, every hole is used before the file is extended.
     pub fn reserve_checkpoint(
         &self,
         trees: &[(GroupId, TreeKind, View)],
@@ -70,7 +73,7 @@ impl Store {
         let all = (catalogue.entries + changed) / CATALOGUE_ENTRIES_PER_NODE + 3;
         let touched = changed * (u64::from(catalogue.level) + 2) + CATALOGUE_NODES_MOVED;
         extents.extend((0..all.min(touched)).map(|_| NODE_PAGES));
-        // The free-space map: every chunk, and their index.
+        // Allow for rewriting the whole free-space map: every chunk and the index.
         let pages =
             self.sizes().file_bytes / PAGE + extents.iter().map(|it| u64::from(*it)).sum::<u64>();
         let chunks = pages / CHUNK_PAGES + 2;
@@ -87,13 +90,14 @@ impl Store {
         Ok(missing)
     }
 
-    /// Reserves space for bulk loaders to take entries of these sizes and to finish their trees. Returns the bytes
-    /// that are missing. The reservation lasts until the next one, or until `end_load`.
+    /// Reserves disk space for bulk loaders to add entries of these sizes and to finish their
+    /// trees. Returns the number of bytes that could not be reserved. The reservation lasts until
+    /// the next call or `end_load`.
     pub fn reserve_load(&self, sizes: impl Iterator<Item = usize>) -> Result<u64, StorageError> {
         let (mut extents, mut small_bytes) = (Vec::new(), 0);
         for bytes in sizes.map(|bytes| bytes + 64) {
             if bytes > PAGE_BYTES / 2 {
-                // Its own leaf, and its key in a node above.
+                // A large entry needs its own leaf, and space for its key in the parent.
                 extents.push(bytes.div_ceil(PAGE_BYTES) as u32 + 1);
             } else {
                 small_bytes += bytes;
@@ -104,13 +108,13 @@ impl Store {
         let before = std::mem::replace(&mut reserved.load, extents);
         let missing = self.extend_for(&reserved)?;
         if missing > 0 {
-            // Other loaders may still finish.
+            // Keep the previous reservation, since other loaders may still need it to finish.
             reserved.load = before;
         }
         Ok(missing)
     }
 
-    /// No bulk loader is left.
+    /// Releases the reservation for bulk loaders. Call this when none is left.
     pub fn end_load(&self) {
         self.0.reserved().load = Vec::new();
     }
@@ -129,6 +133,7 @@ impl Store {
         }
     }
 
+    /// Returns how much space inside the store file can be reused.
     pub fn reusable(&self) -> Reusable {
         let (oldest, stored_pages) = (self.0.epochs.oldest(), self.0.state().meta.used);
         let space = self.0.space();
@@ -139,7 +144,7 @@ impl Store {
         Reusable { free_bytes: free * PAGE + beyond, releasable_bytes: releasable * PAGE }
     }
 
-    /// Gives the reserve file this length if the disk has room. Returns the length that it has afterwards.
+    /// Resizes the reserve file to `bytes` if the disk has space. Returns the resulting length.
     pub fn resize_reserve_file(&self, bytes: u64) -> Result<u64, StorageError> {
         let (disk, path) = (&*self.0.disk, reserve_path(self.path()));
         let mode = if disk.exists(&path)? { OpenMode::ReadWrite } else { OpenMode::CreateNew };
@@ -149,7 +154,7 @@ impl Store {
         };
         if file.len()? > bytes {
             file.set_len(bytes)?;
-            // Some file systems hand out freed blocks only after their journal is committed.
+            // Some file systems reuse freed blocks only after their journal is committed.
             file.sync_data()?;
         } else {
             extend(disk, &*file, bytes)?;
@@ -157,14 +162,14 @@ impl Store {
         file.len()
     }
 
-    /// The length of the reserve file; 0 if there is none.
+    /// Returns the length of the reserve file, or 0 if there is none.
     pub fn reserve_file_bytes(&self) -> u64 {
         let file = self.0.disk.open(&reserve_path(self.path()), OpenMode::Read);
         file.and_then(|file| file.len()).unwrap_or(0)
     }
 
-    /// Gives the disk back what the closed store at `path` can do without: the reserve file, and the pages after the
-    /// last one that a checkpoint uses.
+    /// Frees the disk space that the closed store at `path` does not need: the reserve file, and
+    /// the pages after the last one that either checkpoint uses.
     pub fn release_unused_space(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
         let reserve = reserve_path(path);
         if disk.exists(&reserve)? {
@@ -176,7 +181,7 @@ impl Store {
         // If a meta page is unreadable, or may not be durable, it is not known which pages are in use.
         let Some(older) = older else { return Ok(()) };
         let bytes = newest.high.max(older.high) * PAGE;
-        if !disk.exists(&doubt_path(path))? && bytes < file.len()? {
+        if !disk.exists(&unsynced_marker_path(path))? && bytes < file.len()? {
             file.sync_data()?;
             file.set_len(bytes)?;
             file.sync_data()?;
@@ -193,12 +198,14 @@ fn directory(file: &Path) -> &Path {
     file.parent().unwrap_or(Path::new("."))
 }
 
-/// Makes `file` at least `bytes` long, with its blocks allocated. Returns the bytes that are missing.
+/// Extends `file` to at least `bytes`, with its blocks allocated. Returns the number of bytes that
+/// could not be allocated.
 fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageError> {
     let len = file.len()?;
     let Some(more) = bytes.checked_sub(len).filter(|more| *more > 0) else { return Ok(0) };
-    // Asked first, because a failing fallocate takes all that is free until it is undone. With nothing free that does
-    // no harm, and it may succeed: the blocks that a file system reserves for root are not counted as free.
+    // Check the free space first, because a failing fallocate takes all of it until it is undone.
+    // If none is free, trying is harmless and may succeed, since blocks that the file system
+    // reserves for root are not counted as free.
     let free = disk.free_bytes(directory(file.path())).unwrap_or(u64::MAX);
     if (1..more).contains(&free) {
         return Ok(more - free);
@@ -214,7 +221,8 @@ fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageEr
     }
 }
 
-/// The sizes of the dirty nodes from `node` down, in the order in which a checkpoint writes them.
+/// Collects the sizes in pages of the dirty nodes in this subtree, in the order in which a
+/// checkpoint writes them.
 fn dirty_extents(node: &Node, extents: &mut Vec<u32>) {
     if node.written().is_none() {
         node.kids.iter().flatten().for_each(|kid| dirty_extents(kid, extents));

@@ -1,4 +1,4 @@
-//! The store: one file, its newest checkpoint, and the handles to its trees.
+//! `Store`: creating and opening the file, and access to its trees and checkpoints.
 
 use super::allocator::Space;
 use super::bulk::BulkLoader;
@@ -22,9 +22,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+/// Options for creating or opening a store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
-    /// Memory for nodes, dirty ones included.
+    /// Memory budget for nodes, including dirty ones, in bytes.
     pub cache_bytes: usize,
 }
 
@@ -34,21 +35,21 @@ impl Default for StoreOptions {
     }
 }
 
-/// What a store takes, in bytes. Reading it costs a few atomic loads.
+/// A store's disk and memory usage in bytes. Collecting it costs only a few atomic loads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// Length of the file.
     pub file_bytes: u64,
-    /// What a checkpoint of this moment would use of it: pages that hold something, written or
-    /// not. Pages that only old views or the older checkpoint need are not among them.
+    /// Bytes of the file that a checkpoint taken now would use, including data not yet written.
+    /// Pages that only old views or the older checkpoint need are not counted.
     pub in_use_bytes: u64,
-    /// Nodes in memory that no checkpoint has written, those that only views hold included.
+    /// Memory of the nodes that no checkpoint has written, including those held only by views.
     pub dirty_bytes: u64,
-    /// All nodes in memory: the dirty ones and the cache of clean ones.
+    /// Memory of all nodes: the dirty ones and the cache of clean ones.
     pub cache_bytes: u64,
 }
 
-/// A forest of trees in one file. A handle: clones share the store.
+/// A handle to a set of B+trees in one file. Clones share the same store.
 #[derive(Clone, Debug)]
 pub struct Store(pub(super) Arc<StoreInner>);
 
@@ -60,27 +61,28 @@ pub(super) struct StoreInner {
     pub space: Mutex<Space>,
     pub epochs: Epochs,
     pub state: Mutex<State>,
-    /// Pages that the newest checkpoint uses, and those that its trees have grown by since. Each
-    /// checkpoint puts it right again: trees that came or went in between are only then counted.
+    /// Pages used by the newest checkpoint, plus the trees' growth since then. Each checkpoint
+    /// corrects this count, and only then are loaded or dropped trees reflected in it.
     pub in_use: AtomicI64,
-    /// A checkpoint job lives.
+    /// Set while a checkpoint job is in progress.
     pub busy: AtomicBool,
-    /// A checkpoint failed or was given up: nodes may claim places that hold nothing.
+    /// Set once a checkpoint has failed or was abandoned. Nodes may then reference pages that were
+    /// never written.
     pub poisoned: AtomicBool,
 }
 
-/// What is durable.
+/// The state of the newest durable checkpoint.
 #[derive(Debug)]
 pub(super) struct State {
     pub meta: Meta,
-    /// The format of the other meta page; `BASE_FORMAT` if that is not valid.
+    /// The format of the older meta page, or `BASE_FORMAT` if that page is invalid.
     pub older_format: u32,
-    /// The format of the checkpoints to come. It is not durable yet.
+    /// The format for future checkpoints, which may not be durable yet.
     pub format: u32,
     pub catalogue: Catalogue,
-    /// Where the other valid checkpoint differs.
+    /// The older valid checkpoint's group metadata, where it differs from the newest.
     pub older_metas: OlderMetas,
-    /// The groups that the checkpoint which began last is about, unless it is about all.
+    /// The groups that the most recently begun checkpoint covers, or `None` if it covers all.
     pub part: Option<BTreeSet<GroupId>>,
 }
 
@@ -91,22 +93,24 @@ impl StoreInner {
     pub fn space(&self) -> MutexGuard<'_, Space> {
         self.space.lock().expect("no holder panics")
     }
-    /// The newest meta page could not be synced. Whoever opens the store without a power failure
-    /// in between finds that page in the system's cache, marked clean, and nothing would ever
-    /// write it: this note makes `open` do it. It need not be durable, since after a power
-    /// failure the file is what it seems.
-    pub fn note_doubt(&self) {
-        note_doubt(&self.disk, self.pager.file.path());
+    /// Creates a marker file after the sync of the newest meta page has failed.
+    ///
+    /// If the store is reopened without a power failure in between, that page is in the page cache
+    /// and marked clean, so it would never reach the disk. The marker makes `open` write it again.
+    /// The marker need not be durable, because after a power failure reads reflect what is really
+    /// on disk.
+    pub fn mark_unsynced(&self) {
+        mark_unsynced(&self.disk, self.pager.file.path());
     }
-    /// The file is to be `pages` long: references up to there are plausible.
-    pub fn note_length(&self, pages: u64) {
+    /// Records the file's new length in pages, against which references are checked.
+    pub fn set_file_pages(&self, pages: u64) {
         self.pager.file_pages.store(pages, Ordering::Release);
     }
 }
 
 impl Store {
-    /// Makes an empty store at `path`, which must not exist. Either the whole store exists
-    /// afterwards, whatever happens, or none of it.
+    /// Creates an empty store at `path`, which must not exist. Creation is atomic: a crash leaves
+    /// either a complete store or none.
     pub fn create(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -144,8 +148,8 @@ impl Store {
         Store::open_shaped(disk, path, options, shape)
     }
 
-    /// Opens the store as of its newest valid checkpoint. Reads the metas and the catalogue, and
-    /// nothing that grows with the data.
+    /// Opens the store at its newest valid checkpoint. Reads only the meta pages and the catalogue,
+    /// whatever the amount of data.
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -154,8 +158,8 @@ impl Store {
         Store::open_shaped(disk, path, options, Shape::DEFAULT)
     }
 
-    /// Opens somebody else's store, or a copy of one, to read it: nothing of it is changed, and
-    /// whoever tries gets an error of the disk.
+    /// Opens a store read-only, such as another process's store or a copy. The file is not
+    /// modified, and any attempt to write it fails with an I/O error.
     pub fn open_to_read(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -172,26 +176,30 @@ impl Store {
         shape: Shape,
     ) -> Result<Store, StorageError> {
         let file = disk.open(path, OpenMode::ReadWrite)?;
-        // A process that was killed may have left a checkpoint that only the system's cache has.
-        // Whoever opens it builds on it at once (a log that starts after it, for one).
-        let doubtful = disk.exists(&doubt_path(path))?;
-        file.sync_data().inspect_err(|_| note_doubt(&disk, path))?;
+        // A killed process may have left a checkpoint that exists only in the page cache. Sync it
+        // now, because the caller relies on it immediately, for example by starting the WAL after
+        // it.
+        let has_marker = disk.exists(&unsynced_marker_path(path))?;
+        file.sync_data().inspect_err(|_| mark_unsynced(&disk, path))?;
         let store = Store::open_file(disk, file, options, shape)?;
-        if doubtful {
-            store.settle_doubt()?;
+        if has_marker {
+            store.rewrite_unsynced_meta()?;
         }
         Ok(store)
     }
 
-    /// Writes the newest meta page once more. All it refers to was synced before it was first
-    /// written, and nobody was told of it, so the state before it would do as well.
-    fn settle_doubt(&self) -> Result<(), StorageError> {
+    /// Rewrites and syncs the newest meta page, and removes the marker of a failed sync.
+    ///
+    /// Everything that the page references was synced before the page was first written. Its
+    /// checkpoint was never reported as durable, so falling back to the previous one after a crash
+    /// is also correct.
+    fn rewrite_unsynced_meta(&self) -> Result<(), StorageError> {
         let (meta, pager, disk) = (self.0.state().meta.clone(), self.pager(), &self.0.disk);
         pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
         pager.file.sync_data()?;
-        let note = doubt_path(self.path());
-        disk.unlink(&note)?;
-        disk.sync_dir(note.parent().unwrap_or(Path::new(".")))
+        let marker = unsynced_marker_path(self.path());
+        disk.unlink(&marker)?;
+        disk.sync_dir(marker.parent().unwrap_or(Path::new(".")))
     }
 
     fn open_file(
@@ -213,7 +221,7 @@ impl Store {
         let catalogue = catalogue::read(&pager, &newest)?;
         let older_format = older.as_ref().map_or(BASE_FORMAT, |older| older.format);
         let format = newest.format.max(BASE_FORMAT);
-        // A damaged older checkpoint is no reason to refuse the newest: it counts as absent.
+        // A damaged older checkpoint is treated as absent, and does not prevent opening the newest.
         let older = older.and_then(|older| {
             let read = catalogue::read(&pager, &older).ok()?;
             Some((older, read.metas_before(&catalogue)))
@@ -241,7 +249,7 @@ impl Store {
         })))
     }
 
-    /// An empty store that outlives nothing, for tests of the layers above.
+    /// Returns an empty store on an in-memory disk, for tests of higher layers.
     #[cfg(any(test, feature = "inside"))]
     pub fn in_memory() -> Store {
         let disk = Arc::new(crate::io::MemDisk::new(0));
@@ -257,40 +265,45 @@ impl Store {
         self.0.epochs.current()
     }
 
+    /// Returns the path of the store file.
     pub fn path(&self) -> &Path {
         self.0.pager.file.path()
     }
+    /// Returns the identity of the member that owns the store.
     pub fn identity(&self) -> StoreIdentity {
         self.0.state().meta.identity
     }
-    /// Number of the newest durable checkpoint.
+    /// Returns the number of the newest durable checkpoint.
     pub fn checkpoint(&self) -> u64 {
         self.0.state().meta.checkpoint
     }
-    /// Makes the checkpoints that begin from now on write `format`, unless the store has a newer one.
+    /// Makes future checkpoints write `format`, unless the store already has a newer one.
     ///
-    /// A binary that does not know the format of one meta page uses the other, so it takes two checkpoints to lock
-    /// it out. If both are empty, a binary that comes in between loses nothing.
+    /// A binary that does not know one meta page's format falls back to the other page, so it takes
+    /// two checkpoints to lock out older binaries. If both checkpoints are empty, an older binary
+    /// that opens the store between them loses no data.
     pub fn raise_format(&self, format: u32) {
         assert!(format <= FORMAT, "store format {format} does not exist");
         let mut state = self.0.state();
         state.format = state.format.max(format);
     }
-    /// The format that a binary must know to open the store: the lower one of the two meta pages.
+    /// Returns the format that a binary must know to open the store, which is the lower of the two
+    /// meta pages' formats.
     pub fn durable_format(&self) -> u32 {
         let state = self.0.state();
         state.meta.format.min(state.older_format)
     }
-    /// Whether a meta page still lacks the format that `raise_format` has asked for.
+    /// Returns true if a meta page still lacks the format requested by `raise_format`.
     pub fn is_raising_format(&self) -> bool {
         let state = self.0.state();
         state.format > state.meta.format.min(state.older_format).max(BASE_FORMAT)
     }
-    /// Keeps the pages of the newest durable checkpoint from being reused.
+    /// Prevents the pages of the newest durable checkpoint from being reused until the guard is
+    /// dropped.
     pub fn hold_pages(&self) -> PageHold {
         PageHold { _pin: self.0.epochs.durable() }
     }
-    /// What each group noted with the newest checkpoint.
+    /// Returns the metadata that each group stored with the newest checkpoint.
     pub fn group_metas(&self) -> BTreeMap<GroupId, Bytes> {
         self.0
             .state()
@@ -300,50 +313,60 @@ impl Store {
             .map(|(group, it)| (*group, it.clone().into()))
             .collect()
     }
-    /// What a group noted with the newest checkpoint, and with the older of the two valid ones: if the newest meta
-    /// page is lost, that is where replay begins. With one valid checkpoint, that one's twice.
+    /// Returns a group's metadata in the newest checkpoint and in the older one. If the newest meta
+    /// page is lost, WAL replay starts from the older checkpoint. If only one checkpoint is valid,
+    /// both results come from it.
     pub fn metas_of(&self, group: GroupId) -> (Option<Bytes>, Option<Bytes>) {
         let state = self.0.state();
         let newest = state.catalogue.metas.get(&group).cloned();
         let older = state.older_metas.get(&group).unwrap_or(&newest).clone();
         (newest.map(Bytes::from), older.map(Bytes::from))
     }
-    /// The second of `metas_of`, for all groups.
+    /// Returns every group's metadata in the older checkpoint, like the second result of
+    /// `metas_of`.
     pub fn older_group_metas(&self) -> BTreeMap<GroupId, Bytes> {
         let differing = self.0.state().older_metas.clone();
         let groups = self.group_metas().into_keys().chain(differing.into_keys());
         groups.filter_map(|group| Some((group, self.metas_of(group).1?))).collect()
     }
-    /// The trees of the newest checkpoint. Empty trees are in none.
+    /// Lists the trees in the newest checkpoint. Empty trees are not stored, and so not listed.
     pub fn trees(&self) -> Vec<(GroupId, TreeKind)> {
         self.0.state().catalogue.trees.keys().copied().collect()
     }
 
-    /// The tree as of the newest checkpoint, empty when that has none. The handle is the tree's
-    /// one writer: ask once, not for a tree that lives already, and not for a stored tree while
-    /// a checkpoint of its group is running (which may be about to free its pages).
+    /// Returns the writer's handle for a tree as of the newest checkpoint. The tree is empty if the
+    /// checkpoint does not contain it. There must be only one handle per tree at a time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the tree is stored and a checkpoint of its group is running, since that checkpoint
+    /// may be about to free the tree's pages.
     pub fn tree(&self, group: GroupId, kind: TreeKind) -> Tree {
         let state = self.0.state();
         let root = state.catalogue.trees.get(&(group, kind)).cloned();
-        let is_passed_over = state.part.as_ref().is_some_and(|part| !part.contains(&group));
+        let is_excluded = state.part.as_ref().is_some_and(|part| !part.contains(&group));
         drop(state);
         assert!(
-            root.is_none() || is_passed_over || !self.0.busy.load(Ordering::Acquire),
+            root.is_none() || is_excluded || !self.0.busy.load(Ordering::Acquire),
             "a stored tree is opened while a checkpoint runs"
         );
         Tree::new(self.clone(), group, kind, root.unwrap_or_default(), None)
     }
 
-    /// A loader that replaces the tree: its result goes where `tree` would have gone.
+    /// Returns a loader that builds a replacement for a tree. Its result is used instead of the
+    /// handle from `tree`.
     pub fn bulk_loader(&self, group: GroupId, kind: TreeKind) -> BulkLoader {
         BulkLoader::new(self.clone(), group, kind)
     }
 
-    /// Begins to make `trees` durable: all that are to exist, each as a view of its writer's
-    /// handle, and what each group wants to note. What is not listed is gone afterwards, so its
-    /// handles must not be used any more. One job at a time.
+    /// Begins a checkpoint of `trees` and of each group's metadata in `metas`. Only one checkpoint
+    /// may run at a time.
     ///
-    /// Take the views and begin in one go: views made in between are treated as older ones.
+    /// `trees` must hold a view of every tree that is to exist. Any tree that is not listed is
+    /// deleted, and its handle must not be used afterwards.
+    ///
+    /// Take the views immediately before this call. Any view created before it belongs to the
+    /// previous epoch.
     pub fn begin_checkpoint(
         &self,
         trees: Vec<(GroupId, TreeKind, View)>,
@@ -353,7 +376,8 @@ impl Store {
         CheckpointJob::new(self.clone(), trees, metas)
     }
 
-    /// The same for the groups of `part` alone. All others stay as they are, and cost nothing.
+    /// Like `begin_checkpoint`, but only for the groups in `part`. All other groups stay unchanged
+    /// and add no cost.
     pub fn begin_checkpoint_of(
         &self,
         part: BTreeSet<GroupId>,
@@ -366,30 +390,31 @@ impl Store {
         CheckpointJob::new(self.clone(), trees, metas)
     }
 
-    /// Begins a checkpoint that repeats the newest one. It writes only a meta page, so it needs no space. Afterwards
-    /// the pages that only the older checkpoint used are free.
+    /// Begins a checkpoint that repeats the newest one. It writes only a meta page, so it needs no
+    /// disk space. Afterwards the pages that only the older checkpoint used are free.
     pub fn begin_empty_checkpoint(&self) -> CheckpointJob {
         self.begin_checkpoint_of(BTreeSet::new(), Vec::new(), BTreeMap::new()).repeating()
     }
 
-    /// Packs the file: until this is called with `None`, checkpoints use every hole, bring what the
-    /// store itself keeps beyond `offset` in front of it, and cut off whatever is free at the end.
-    /// The trees' writers have to do their part (`Tree::relocate`).
+    /// Starts packing the file, or stops with `None`. While packing, checkpoints use every hole,
+    /// move the catalogue and the free-space map below `offset`, and truncate any free tail. The
+    /// trees' writers must move their own nodes with `Tree::relocate`.
     pub fn pack(&self, offset: Option<u64>) {
         self.0.space().pack(offset.map(|offset| offset / PAGE_BYTES as u64));
     }
 
-    /// Bytes that the disk still has for the store.
+    /// Returns the free bytes of the file system that holds the store.
     pub fn free_bytes(&self) -> Result<u64, StorageError> {
         self.0.disk.free_bytes(self.path().parent().unwrap_or(Path::new(".")))
     }
 
-    /// Keeps what is in memory within its bound after changes: dirty nodes grow where they are, and
-    /// clean ones have to make room.
+    /// Evicts clean nodes until memory use is within the budget. Call this after changes, because
+    /// dirty nodes grow without evicting anything.
     pub fn settle(&self) {
         self.0.pager.settle();
     }
 
+    /// Returns the store's current disk and memory usage.
     pub fn sizes(&self) -> Sizes {
         let pager = &self.0.pager;
         let dirty_bytes = pager.counters.dirty_bytes.load(Ordering::Relaxed);
@@ -402,27 +427,27 @@ impl Store {
         }
     }
 
-    /// Reads every page of the newest checkpoint and checks it against all others. The report
-    /// lists what is wrong; an error is one of the disk, not of its contents.
+    /// Reads every page of the newest checkpoint and checks the structure for consistency.
+    /// Corruption is listed in the report; an error means that the disk failed.
     pub fn verify(&self) -> Result<VerifyReport, StorageError> {
         verify::verify(&self.0)
     }
 }
 
-/// Where `StoreInner::note_doubt` leaves its note: an empty file.
-pub(super) fn doubt_path(path: &Path) -> PathBuf {
-    let mut note = path.as_os_str().to_owned();
-    note.push(".unsynced");
-    PathBuf::from(note)
+/// Returns the path of the empty marker file that `StoreInner::mark_unsynced` creates.
+pub(super) fn unsynced_marker_path(path: &Path) -> PathBuf {
+    let mut marker = path.as_os_str().to_owned();
+    marker.push(".unsynced");
+    PathBuf::from(marker)
 }
 
-fn note_doubt(disk: &Arc<dyn Disk>, path: &Path) {
-    // The member stops in any case. A disk that refuses this as well is one on which nothing can
+fn mark_unsynced(disk: &Arc<dyn Disk>, path: &Path) {
+    // Ignore errors. The member stops anyway, and a disk that refuses this will not let the store
     // be opened for writing either.
-    let _ = disk.open(&doubt_path(path), OpenMode::CreateNew);
+    let _ = disk.open(&unsynced_marker_path(path), OpenMode::CreateNew);
 }
 
-/// The valid metas, the newest first.
+/// Reads both meta pages. Returns the newest valid meta, and its predecessor if that is valid too.
 pub(super) fn read_metas(
     file: &dyn File,
     pages: u64,
@@ -459,8 +484,8 @@ pub(super) fn read_metas(
     Ok((newest, older))
 }
 
-/// A root as the catalogue stores it.
-pub(super) fn rooted(
+/// Returns the `Root` of a tree whose root node is stored at `page`.
+pub(super) fn stored_root(
     page: super::page::PageRef,
     level: u8,
     (entries, live): (u64, u64),

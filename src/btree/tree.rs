@@ -4,7 +4,7 @@ use super::allocator::Loose;
 use super::checkpoint::CheckpointDone;
 use super::cursor::Cursor;
 use super::epoch::Pin;
-use super::lookup::{self, Finder, Hand};
+use super::lookup::{self, Finder, ValueMode};
 use super::node::{Child, Item, Node, Root, make_mut};
 use super::page::PAGE_BYTES;
 use super::pager::Pager;
@@ -16,21 +16,21 @@ use std::ops::Bound;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-/// Which of a group's trees. What the numbers mean is the business of the layers above.
+/// Distinguishes the trees of one group. Higher layers define what the numbers mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TreeKind(pub u8);
 
-/// The one writer's handle. Changes are visible to views made afterwards, and durable with the
-/// checkpoint that a later view goes into.
+/// The handle of a tree's only writer. A change is visible to views created after it, and durable
+/// once such a view has been checkpointed.
 ///
-/// After an error of `remove` the handle's counts may be wrong: the member stops anyway.
+/// After `remove` fails, the handle's counts may be wrong, so the caller must stop using it.
 #[derive(Debug)]
 pub struct Tree {
     store: Store,
     group: GroupId,
     kind: TreeKind,
     root: Root,
-    /// Pages a bulk loader wrote and no checkpoint holds yet.
+    /// Pages that a bulk loader wrote for this tree and that no checkpoint owns yet.
     loose: Option<Arc<Loose>>,
 }
 
@@ -45,41 +45,46 @@ impl Tree {
         Tree { store, group, kind, root, loose }
     }
 
+    /// Returns the group that the tree belongs to.
     pub fn group(&self) -> GroupId {
         self.group
     }
+    /// Returns which of its group's trees this is.
     pub fn kind(&self) -> TreeKind {
         self.kind
     }
-    /// Entries, live or not.
+    /// Returns the number of entries, live or not.
     pub fn len(&self) -> u64 {
         self.root.entries
     }
+    /// Returns true if the tree has no entries.
     pub fn is_empty(&self) -> bool {
         self.root.entries == 0
     }
-    /// Entries put with `live`.
+    /// Returns the number of entries that were put as live.
     pub fn live(&self) -> u64 {
         self.root.live
     }
-    /// What a checkpoint of it would use of the file. Of a tree from before that was counted, what it has
-    /// grown by since.
+    /// Returns the bytes that the tree would take in the file if checkpointed now. For a tree
+    /// stored by a release that did not count pages, this is only the growth since then.
     pub fn bytes(&self) -> u64 {
         u64::try_from(self.root.pages).unwrap_or(0) * PAGE_BYTES as u64
     }
 
+    /// Looks up `key` in the tree's current state.
     pub fn get(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
         match &self.root.child {
             None => Ok(None),
-            Some(Child::Mem(node)) => lookup::get(self.store.pager(), node, key, Hand::Copy),
+            Some(Child::Mem(node)) => lookup::get(self.store.pager(), node, key, ValueMode::Copy),
             Some(Child::Page(_)) => {
                 let node = self.store.pager().root(&self.root)?.expect("a root with a page");
-                lookup::get(self.store.pager(), &node, key, Hand::Copy)
+                lookup::get(self.store.pager(), &node, key, ValueMode::Copy)
             }
         }
     }
 
-    /// Inserts or replaces; returns what was there.
+    /// Inserts or replaces an entry, and returns the previous item. `live` decides whether the
+    /// entry counts toward `live` and `View::count_live`.
     pub fn put(
         &mut self,
         key: &[u8],
@@ -88,50 +93,52 @@ impl Tree {
     ) -> Result<Option<Item>, StorageError> {
         let before = self.root.pages;
         let old = insert::put(self.store.pager(), &mut self.root, key, &value, live)?;
-        self.note_growth(before);
+        self.record_growth(before);
         Ok(old)
     }
 
-    /// Removes; returns what was there.
+    /// Removes an entry and returns its item, if there was one.
     pub fn remove(&mut self, key: &[u8]) -> Result<Option<Item>, StorageError> {
         let before = self.root.pages;
         let old = delete::remove(self.store.pager(), &mut self.root, key)?;
-        self.note_growth(before);
+        self.record_growth(before);
         Ok(old)
     }
 
-    /// Fills the leaves again that removals between two keys have left half empty: for a tree to which
-    /// keys only come at the end.
+    /// Merges the dirty leaves between two keys that removals have left partly empty. This is for
+    /// trees that only grow at the end, where inserts would never refill them.
     pub fn pack(&mut self, from: &[u8], to: &[u8]) {
         let before = self.root.pages;
         pack::pack(self.store.pager(), &mut self.root, from, to);
-        self.note_growth(before);
+        self.record_growth(before);
     }
 
-    fn note_growth(&self, before: i64) {
+    fn record_growth(&self, before: i64) {
         let grown = self.root.pages - before;
         if grown != 0 {
             self.store.0.in_use.fetch_add(grown, Ordering::Relaxed);
         }
     }
 
-    /// The tree as it is now, for readers and checkpoints. Cheap; the writer then copies what it
-    /// changes for as long as the view lives.
+    /// Returns an immutable view of the tree's current state, for readers and checkpoints. Creating
+    /// it is cheap. While it exists, the writer copies each shared node that it modifies.
     pub fn view(&self) -> View {
-        self.view_behind(None)
+        self.view_with_buffer(None)
     }
 
-    /// One in which the values of `buffer` take the place of the tree's own: see `buffered`.
-    pub(super) fn view_behind(&self, buffer: Option<View>) -> View {
+    /// Returns a view in which the values in `buffer` override the tree's own; see `buffered`.
+    pub(super) fn view_with_buffer(&self, buffer: Option<View>) -> View {
         let (store, root, loose) = (self.store.clone(), self.root.clone(), self.loose.clone());
         let (node, pin) = (OnceLock::new(), store.pin());
         View(Arc::new(ViewInner { store, root, node, pin, loose, buffer }))
     }
 
-    /// Makes the next checkpoint write anew what lies beyond `offset` in the file, so that it
-    /// lands on free pages further down and the file's tail can go. Looks at nodes of about
-    /// `budget` pages whose keys are at or after `from`, and returns where to go on, `None` at the end.
-    /// Worth calling when much less of the file is in use than its length.
+    /// Marks the nodes beyond file offset `offset` as dirty, so that the next checkpoint rewrites
+    /// them to lower pages and the file's tail can be truncated. This is useful when much of the
+    /// file is unused.
+    ///
+    /// Each call examines about `budget` pages of nodes, starting at key `from`. Returns the key at
+    /// which to continue, or `None` at the end of the tree.
     pub fn relocate(
         &mut self,
         offset: u64,
@@ -142,7 +149,7 @@ impl Tree {
         relocate::relocate(self.store.pager(), &mut self.root, limit, from, budget)
     }
 
-    /// Whether the newest checkpoint has it as it is.
+    /// Returns true if the tree is unchanged since the newest checkpoint.
     pub fn is_stored(&self) -> bool {
         let state = self.store.0.state();
         let stored = state.catalogue.trees.get(&(self.group, self.kind)).and_then(Root::page);
@@ -151,15 +158,17 @@ impl Tree {
             && stored.is_some() == self.root.child.is_some()
     }
 
-    /// Nobody will read it for a while: the cache need not keep its root, which is all of a small tree.
+    /// Evicts the root node, which for a small tree is the whole tree, from the cache. Call this
+    /// when the tree will not be read for a while.
     pub fn leave_cache(&self) {
         if let Some(at) = self.root.page() {
             self.store.pager().cache.remove(&at);
         }
     }
 
-    /// Lets go of the nodes that the checkpoint has written: they can be read back from the file
-    /// (and are in the cache for now). Walks only what changed since the checkpoint began.
+    /// Replaces the in-memory nodes that the checkpoint has written with page references, so that
+    /// they can be evicted from the cache. Visits only the nodes that changed since the checkpoint
+    /// began.
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
         if self.loose.as_ref().is_some_and(|loose| loose.is_owned()) {
@@ -198,16 +207,17 @@ fn adopt_below(slot: &mut Arc<Node>, upto: u64) {
 struct ViewInner {
     store: Store,
     root: Root,
-    /// The root's node once somebody has read it: the node that every lookup needs.
+    /// The root node, kept after the first read because every lookup needs it.
     node: OnceLock<Arc<Node>>,
     /// Keeps the pages that this root can reach from being reused.
     pin: Arc<Pin>,
     loose: Option<Arc<Loose>>,
-    /// Readers look here first. A checkpoint does not: it is given the buffer as a tree of its own.
+    /// The overwrite buffer, which readers check first. A checkpoint ignores it, because it
+    /// receives the buffer as a separate tree.
     buffer: Option<View>,
 }
 
-/// A tree at one moment: immutable, cheap to clone, readable from any thread.
+/// An immutable snapshot of a tree. It is cheap to clone and can be read from any thread.
 #[derive(Clone, Debug)]
 pub struct View(Arc<ViewInner>);
 
@@ -216,7 +226,7 @@ impl View {
         View(Arc::new(ViewInner { store, root, node: OnceLock::new(), pin, loose, buffer: None }))
     }
 
-    /// The file that the tree is in.
+    /// Returns the path of the store file that holds the tree.
     pub fn store_path(&self) -> &std::path::Path {
         self.0.store.path()
     }
@@ -237,12 +247,12 @@ impl View {
     pub(super) fn buffer(&self) -> Option<&View> {
         self.0.buffer.as_ref()
     }
-    /// What waits in the buffer for the key.
-    pub(super) fn waiting(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
+    /// Looks up `key` in the overwrite buffer.
+    pub(super) fn buffered(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
         self.buffer().map_or(Ok(None), |buffer| buffer.get(key))
     }
 
-    /// One without entries, that keeps no page from being used again.
+    /// Returns an empty view of the same store, which does not prevent any page from being reused.
     pub fn emptied(&self) -> View {
         View::new(self.0.store.clone(), Root::default(), Arc::new(Pin { epoch: u64::MAX }), None)
     }
@@ -254,7 +264,7 @@ impl View {
             Some(Child::Page(_)) => {
                 if self.0.node.get().is_none() {
                     let node = self.pager().root(&self.0.root)?.expect("a root with a page");
-                    // Another thread may have been faster; its node is the same.
+                    // Another thread may have set the same node first.
                     let _ = self.0.node.set(node);
                 }
                 Ok(self.0.node.get())
@@ -266,26 +276,31 @@ impl View {
         Ok(self.node()?.cloned())
     }
 
+    /// Looks up `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
-        if let Some(waiting) = self.waiting(key)? {
-            return Ok(Some(waiting));
+        if let Some(buffered) = self.buffered(key)? {
+            return Ok(Some(buffered));
         }
         match self.node()? {
-            Some(node) => lookup::get(self.pager(), node, key, Hand::Slice),
+            Some(node) => lookup::get(self.pager(), node, key, ValueMode::Slice),
             None => Ok(None),
         }
     }
+    /// Returns the number of entries, live or not.
     pub fn len(&self) -> u64 {
         self.0.root.entries
     }
+    /// Returns true if the view has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.root.entries == 0
     }
+    /// Returns the number of entries that were put as live.
     pub fn live(&self) -> u64 {
         self.0.root.live
     }
 
-    /// Live entries between the bounds: two paths down the tree, whatever lies between.
+    /// Counts the live entries between the bounds. This takes at most two descents, however large
+    /// the range is.
     pub fn count_live(
         &self,
         lower: Bound<&[u8]>,
@@ -306,17 +321,19 @@ impl View {
         Ok(upto.saturating_sub(skipped))
     }
 
-    /// For keys of which many may lie near each other.
+    /// Returns a `Finder`, which speeds up a series of lookups of nearby keys.
     pub fn finder(&self) -> Finder {
         Finder::new(self.clone(), self.pager().walk_bytes())
     }
 
-    /// A cursor over this view; it yields nothing before a seek.
+    /// Returns a cursor over this view. The cursor yields nothing until it is positioned with a
+    /// seek.
     pub fn cursor(&self) -> Cursor {
         Cursor::new(self.clone(), self.pager().walk_bytes())
     }
 
-    /// One for who needs everything once: what others have in the cache stays there.
+    /// Like `cursor`, but adds no leaves to the cache. Use it for a one-time full scan, so that
+    /// other readers' nodes are not evicted.
     pub fn cursor_once(&self) -> Cursor {
         Cursor::new(self.clone(), 0)
     }

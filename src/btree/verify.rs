@@ -1,9 +1,11 @@
-//! Reading everything and believing nothing.
+//! A full consistency check of the store.
 //!
-//! Walks the newest checkpoint as it is in the file, not in the cache: every page against the
-//! reference that leads to it, keys against each other and against the bounds from above, counts
-//! against what is below, every page reached once, and what is reached against the free-space
-//! map in both directions.
+//! It reads the newest checkpoint from the file, bypassing the cache, and checks that:
+//! - every page matches the reference to it;
+//! - keys are in order and within their parents' bounds;
+//! - recorded counts match the subtrees;
+//! - no page is referenced twice;
+//! - the referenced pages are exactly those that the free-space map marks as used.
 
 use super::allocator::{Bits, StoredMap};
 use super::catalogue;
@@ -13,33 +15,39 @@ use super::store::StoreInner;
 use crate::types::StorageError;
 use std::ops::Range;
 
-/// Beyond this, problems are only counted.
+/// Maximum number of problems listed in a report. Any more are only counted.
 const PROBLEMS_LISTED_MAX: usize = 100;
 
-/// Something that is not as it must be.
+/// One inconsistency found by `Store::verify`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Where in the file.
+    /// The byte offset in the store file.
     pub offset: u64,
+    /// A description of the inconsistency.
     pub what: String,
 }
 
-/// What `Store::verify` found.
+/// The result of `Store::verify`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
+    /// The number of the checkpoint that was checked.
     pub checkpoint: u64,
+    /// Number of trees in the checkpoint.
     pub trees: u64,
-    /// Entries of all trees, and live ones among them.
+    /// Number of entries in all trees.
     pub entries: u64,
+    /// Number of live entries in all trees.
     pub live: u64,
-    /// Pages that are reached, the metas and the free-space map included.
+    /// Number of referenced pages, including the meta pages and the free-space map.
     pub pages: u64,
-    /// At most a hundred of `problem_count`.
+    /// The problems found, limited to the first 100.
     pub problems: Vec<Problem>,
+    /// Total number of problems found, including those not listed.
     pub problem_count: u64,
 }
 
 impl VerifyReport {
+    /// Returns true if no problem was found.
     pub fn is_clean(&self) -> bool {
         self.problem_count == 0
     }
@@ -51,8 +59,9 @@ impl VerifyReport {
         }
     }
 
-    /// Damage becomes a line of the report, a failing disk ends it.
-    fn note<T>(&mut self, result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+    /// Adds a corruption error to the report and returns `None`. Any other error is passed on and
+    /// ends the check.
+    fn report_corruption<T>(&mut self, result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(StorageError::Corrupt { offset, expected, found, .. }) => {
@@ -71,7 +80,7 @@ struct Verifier<'a> {
 }
 
 pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
-    // The pin keeps the pages of this checkpoint, however long the walk takes.
+    // The pin keeps this checkpoint's pages from being reused during the walk.
     let (meta, stored, _pin) = {
         let state = store.state();
         (state.meta.clone(), state.catalogue.trees.clone(), store.epochs.durable())
@@ -88,7 +97,7 @@ pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
         verifier.compare(&at, "catalogue entries", root.entries, found.0);
     }
     let listed = catalogue::read(&store.pager, &meta);
-    if let Some(listed) = verifier.report.note(listed)? {
+    if let Some(listed) = verifier.report.report_corruption(listed)? {
         if listed.trees.keys().ne(stored.keys()) {
             verifier
                 .report
@@ -109,15 +118,15 @@ pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
 }
 
 impl Verifier<'_> {
-    fn compare(&mut self, at: &PageRef, what: &str, noted: u64, found: u64) {
-        if noted != found {
+    fn compare(&mut self, at: &PageRef, what: &str, recorded: u64, found: u64) {
+        if recorded != found {
             let line =
-                format!("found {found} {what}, but the count recorded for that subtree is {noted}");
+                format!("found {found} {what}, but the count recorded for that subtree is {recorded}");
             self.report.problem(at.offset(), line);
         }
     }
 
-    /// The newest meta once more: it may have rotted since the store was opened.
+    /// Rereads the newest meta page, which may have been corrupted since the store was opened.
     fn meta_page(&mut self, meta: &Meta) -> Result<(), StorageError> {
         let mut bytes = vec![0; PAGE_BYTES];
         let offset = meta.page() * PAGE_BYTES as u64;
@@ -136,7 +145,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Marks an extent as reached; `false` if a part of it was before.
+    /// Marks an extent as referenced. Reports a problem and returns false if it is out of range or
+    /// overlaps one seen before.
     fn reach(&mut self, at: &PageRef) -> bool {
         let pages: Range<u64> = at.page..at.page.saturating_add(u64::from(at.pages));
         let inside = self.store.pager.file_pages.load(std::sync::atomic::Ordering::Acquire);
@@ -159,7 +169,8 @@ impl Verifier<'_> {
         true
     }
 
-    /// Walks a subtree whose keys must be in `[lower, upper)`; returns its entries and live ones.
+    /// Checks a subtree whose keys must be in `[lower, upper)`. Returns its number of entries and
+    /// of live entries.
     fn node(
         &mut self,
         at: &PageRef,
@@ -171,9 +182,9 @@ impl Verifier<'_> {
             return Ok((0, 0));
         }
         let read = self.store.pager.read(at, level);
-        let Some(node) = self.report.note(read)? else { return Ok((0, 0)) };
+        let Some(node) = self.report.report_corruption(read)? else { return Ok((0, 0)) };
         let body = &node.body;
-        if !body.entries_are_apart() {
+        if !body.entries_are_disjoint() {
             self.report.problem(at.offset(), "entries overlap".into());
         }
         for i in 0..body.len() {
@@ -204,12 +215,12 @@ impl Verifier<'_> {
 
     fn space(&mut self, meta: &Meta) -> Result<(), StorageError> {
         let read = StoredMap::read(&self.store.pager, meta);
-        let Some(mut map) = self.report.note(read)? else { return Ok(()) };
+        let Some(mut map) = self.report.report_corruption(read)? else { return Ok(()) };
         for at in map.chunks.iter().flatten().chain(&meta.space) {
             self.reach(at);
         }
         self.report.pages = self.seen.count();
-        // A store that has never had a tree has no map, and only its metas in use.
+        // A store that has never had a tree has no map, and uses only its meta pages.
         for page in (0..META_PAGES).filter(|_| meta.space.is_none()) {
             map.used.set(page, true);
         }

@@ -1,22 +1,24 @@
-//! From dirty nodes to large writes: consecutive extents are gathered and written at once.
+//! Allocates pages for nodes, and coalesces consecutive extents into large writes.
 
 use super::node::Node;
 use super::page::{ChildRecord, PAGE_BYTES, PageRef, Slotted};
 use super::store::StoreInner;
 use crate::types::StorageError;
 
-/// Bytes of one write. Long enough that a disk streams, short enough to be one bounded step.
+/// Maximum size of a coalesced write. It is large enough for sequential disk throughput, and small
+/// enough to keep a checkpoint step short.
 const RUN_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct RunWriter {
     checkpoint: u64,
-    /// Whether the pages belong to a loader until a checkpoint owns them.
+    /// Whether this writer belongs to a bulk loader, whose pages stay loose until a checkpoint owns
+    /// them.
     loose: bool,
-    /// Page of the first byte in `buf`.
+    /// The page at which the contents of `buf` start.
     start: u64,
     buf: Vec<u8>,
-    /// Writes issued and bytes in them.
+    /// Number of writes issued. `bytes` is their total size.
     pub writes: u64,
     pub bytes: u64,
 }
@@ -30,7 +32,8 @@ impl RunWriter {
         self.start + (self.buf.len() / PAGE_BYTES) as u64
     }
 
-    /// Takes pages for a node and queues its image. The reference is good once `flush` has run.
+    /// Allocates pages for a node and queues its image. The returned reference can be read only
+    /// after `flush`.
     pub fn node(
         &mut self,
         store: &StoreInner,
@@ -46,10 +49,10 @@ impl RunWriter {
             if self.loose {
                 space.set_loose(page, pages);
             }
-            store.note_length(space.pages());
+            store.set_file_pages(space.pages());
             page
         };
-        self.make_way(store, page, pages as usize * PAGE_BYTES)?;
+        self.flush_unless_contiguous(store, page, pages as usize * PAGE_BYTES)?;
         let image = body.encode(level, page, self.checkpoint, &mut self.buf, record);
         let crc = crc32fast::hash(&self.buf[image]);
         Ok(PageRef { page, checkpoint: self.checkpoint, crc, pages })
@@ -62,13 +65,13 @@ impl RunWriter {
         page: u64,
         image: &[u8],
     ) -> Result<(), StorageError> {
-        self.make_way(store, page, image.len())?;
+        self.flush_unless_contiguous(store, page, image.len())?;
         self.buf.extend_from_slice(image);
         Ok(())
     }
 
-    /// Writes what is queued unless the extent at `page` continues it.
-    fn make_way(
+    /// Flushes the buffer unless the extent at `page` directly follows it and fits.
+    fn flush_unless_contiguous(
         &mut self,
         store: &StoreInner,
         page: u64,
@@ -90,21 +93,23 @@ impl RunWriter {
         let offset = self.start * PAGE_BYTES as u64;
         store.pager.file.write_at(&[&self.buf], offset)?;
         if self.loose {
-            // A whole tree at a time is much for one sync.
+            // Start writeback now, so that the next sync does not have to flush the whole loaded
+            // tree.
             store.pager.file.write_out(offset, self.buf.len() as u64);
         }
         self.writes += 1;
         self.bytes += self.buf.len() as u64;
         self.buf.clear();
         if self.buf.capacity() > RUN_BYTES_MAX {
-            // A single huge extent went through: do not keep its buffer.
+            // A single huge extent has enlarged the buffer, so free it.
             self.buf = Vec::new();
         }
         Ok(())
     }
 }
 
-/// The record of child `i` once every child has a place.
+/// Returns the record of child `i` with its new page reference, or `None` if the child is not in
+/// memory. The child must have been written.
 pub(super) fn written_record(node: &Node, i: usize) -> Option<ChildRecord> {
     let kid = node.kid(i)?;
     let page = kid.written().expect("children are written before their parent");

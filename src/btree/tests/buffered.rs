@@ -1,4 +1,5 @@
-//! A tree with a buffer holds what one without would, and is cheaper to change at random.
+//! Tests that a buffered tree has the same contents as a plain one, and writes less under random
+//! overwrites.
 
 use super::*;
 use crate::btree::Buffered;
@@ -16,7 +17,7 @@ fn put(both: &mut Buffered, key: &[u8], value: &[u8], live: bool) {
 }
 
 #[test]
-fn readers_cannot_tell_what_waits() {
+fn readers_cannot_tell_which_values_are_buffered() {
     let (disk, mut draws) = (MemDisk::new(1), Prng::new(7));
     let mut store = create(&disk, Shape::DEFAULT);
     let (mut both, mut model) = (buffered(&store, 24 << 10), Model::new());
@@ -69,18 +70,18 @@ fn a_leaf_is_written_once_for_many_replaced_values() {
             }
             checkpoint(&store, &mut both.parts_mut()).written_bytes
         };
-        // The buffer is full after a few.
+        // Skip the first rounds, during which the buffer fills.
         (0..40).map(round).skip(20).sum::<u64>()
     };
     let (with, without) = (written_bytes(256 << 10), written_bytes(u64::MAX));
     assert!(with * 4 < without, "{with} bytes with a buffer, {without} without");
-    // The tree is about this large, so it gets a smaller buffer.
+    // The tree is only about 4 MiB, so its buffer is limited to a quarter of that.
     let with = written_bytes(4 << 20);
     assert!(with * 3 < without * 2, "{with} bytes with a quarter's buffer, {without} without");
 }
 
 #[test]
-fn a_value_that_waits_for_no_key_is_damage() {
+fn a_buffered_value_without_a_key_is_corruption() {
     let store = create(&MemDisk::new(1), Shape::TINY);
     let mut both = buffered(&store, 0);
     (1..5).for_each(|key| put(&mut both, &[key], b"first", true));

@@ -1,4 +1,4 @@
-//! Power failures at every operation, rot at every page, and metas that are lost.
+//! Tests with a power failure at every disk operation, bit rot in every page, and lost meta pages.
 
 use super::super::node::Shape;
 use super::super::page::PAGE_BYTES;
@@ -6,7 +6,7 @@ use super::*;
 use crate::io::mem_disk::{CrashMode, CrashPlan, Fault, FaultKind, FaultOp};
 use crate::types::prng::Prng;
 
-/// One round of changes, the same for the same seed.
+/// Makes one round of random changes, determined by `seed`.
 fn change(tree: &mut Tree, model: &mut Model, seed: u64) {
     let mut prng = Prng::new(seed);
     for _ in 0..prng.between(20, 60) {
@@ -32,7 +32,8 @@ fn metas(round: u64) -> BTreeMap<GroupId, Bytes> {
 
 const ROUNDS: u64 = 6;
 
-/// Checkpoints round after round; returns the states in order, and how far it came.
+/// Runs rounds of changes and checkpoints until done or the disk fails. Adds the contents of each
+/// begun checkpoint to `states`.
 fn rounds(disk: &MemDisk, states: &mut Vec<Model>) -> Result<(), StorageError> {
     let store = try_open(disk, Shape::TINY)?;
     let mut tree = store.tree(GROUP, KIND);
@@ -41,7 +42,7 @@ fn rounds(disk: &MemDisk, states: &mut Vec<Model>) -> Result<(), StorageError> {
     for round in 0..ROUNDS {
         change(&mut tree, &mut model, round);
         let mut trees = vec![(GROUP, KIND, tree.view())];
-        // The other tree comes, stays and goes.
+        // The second tree exists only in rounds 1 to 3.
         if (1..4).contains(&round) {
             other.put(&round.to_le_bytes(), Bytes::from_static(b"x"), true)?;
             trees.push((GroupId(2), KIND, other.view()));
@@ -81,7 +82,7 @@ fn a_crash_leaves_the_checkpoint_before_or_after() {
                 assert!(both.contains(&older) || (at == 1 && older.is_empty()));
                 assert_eq!(store.trees().len(), 1 + usize::from((2..=4).contains(&at)));
             }
-            // The survivor goes on.
+            // The recovered store must accept further changes.
             let mut model = found;
             for round in 0..3 {
                 change(&mut tree, &mut model, nth + round);
@@ -122,7 +123,7 @@ fn a_crash_while_creating_leaves_a_store_or_none() {
     }
 }
 
-/// Two checkpoints whose contents differ, on a disk; the contents.
+/// Writes two checkpoints with different contents to `disk`, and returns those contents.
 fn two_checkpoints(disk: &MemDisk) -> [Model; 2] {
     let store = create(disk, Shape::TINY);
     let mut tree = store.tree(GROUP, KIND);
@@ -163,7 +164,7 @@ fn without_the_newest_meta_the_older_checkpoint_is_the_state() {
     assert!(matches!(opened, Err(StorageError::Corrupt { offset: 0, .. })), "{opened:?}");
 }
 
-/// All a reader can see, or the damage it met.
+/// Opens the store and reads the whole tree.
 fn read_all(disk: &MemDisk) -> Result<Model, StorageError> {
     try_contents(&try_open(disk, Shape::TINY)?.tree(GROUP, KIND).view())
 }
@@ -190,7 +191,8 @@ fn damage_is_seen_and_never_served() {
                 }
                 Err(error) => panic!("{error}"),
             }
-            // What no reader of the tree meets, verify does.
+            // `verify` must detect damage in exactly the used pages, even those that no tree read
+            // touches.
             if let Ok(store) = try_open(&hurt, Shape::TINY)
                 && page >= 2
             {
@@ -276,7 +278,7 @@ fn a_full_disk_is_an_error_that_says_so() {
     assert!(error.is_no_space(), "{error}");
 }
 
-/// Whenever the newest meta may be lost, the checkpoint before it must still be there whole.
+/// The newest meta page may be lost at any time, so the previous checkpoint must always be intact.
 #[test]
 fn the_older_checkpoint_stays_whole_while_the_next_is_written() {
     stays_whole(0);
@@ -292,18 +294,18 @@ fn stays_whole(seed: u64) {
         change(&mut tree, &mut model, seed * 1000 + round);
         let view = tree.view();
         let mut job = store.begin_checkpoint(vec![(GROUP, KIND, view)], metas(round));
-        for turn in 0.. {
+        for step_number in 0.. {
             let step = job.step().unwrap();
             let newest = store.checkpoint();
             let forked = disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
             let page = newest % 2 * PAGE_BYTES as u64;
             forked.corrupt(PATH, page + 20, |bytes| bytes[0] ^= 1, 1);
             let older = open(&forked, Shape::TINY);
-            // The job's own meta may have reached the disk already: then that one is the newest.
+            // The job's own meta page may already be on disk, in which case the store opens at it.
             let at = older.checkpoint();
             let expected = if at > newest { &model } else { &states[at as usize] };
             assert_eq!(contents(&older.tree(GROUP, KIND).view()), *expected);
-            if turn % 8 == 0 {
+            if step_number % 8 == 0 {
                 assert_clean(&older);
             }
             if let super::super::Step::Done(done) = step {
@@ -322,18 +324,18 @@ fn stays_whole(seed: u64) {
     }
 }
 
-/// A sync fails, the process ends, another one opens the file on the same machine: whatever it
-/// goes on from must be what a power failure would leave.
+/// A sync fails and the store is reopened with the page cache intact. The state that it opens at
+/// must also survive a power failure.
 #[test]
 fn what_a_failed_sync_left_in_the_cache_is_not_built_on() {
-    let mut doubted = 0;
+    let mut markers_seen = 0;
     for nth in 1..60 {
         for of_open in [false, true] {
             let disk = MemDisk::new(nth);
             drop(create(&disk, Shape::TINY));
             let mut states = vec![Model::new()];
             if of_open {
-                // Killed at some operation, and the sync of the next start fails.
+                // Kill the process at some operation, and fail the sync of the next start.
                 disk.set_crash_after(nth * 3);
                 let _ = rounds(&disk, &mut states);
                 disk.clear_crash_after();
@@ -346,8 +348,8 @@ fn what_a_failed_sync_left_in_the_cache_is_not_built_on() {
             }
             disk.kill_process();
             disk.clear_faults();
-            let note = disk.files().iter().any(|path| path.to_string_lossy().contains("unsynced"));
-            doubted += u64::from(note);
+            let marker = disk.files().iter().any(|path| path.to_string_lossy().contains("unsynced"));
+            markers_seen += u64::from(marker);
             let store = open(&disk, Shape::TINY);
             assert_clean(&store);
             let durable = open(&disk.fork(), Shape::TINY);
@@ -360,5 +362,5 @@ fn what_a_failed_sync_left_in_the_cache_is_not_built_on() {
             assert!(!files.iter().any(|path| path.to_string_lossy().contains("unsynced")));
         }
     }
-    assert!(doubted > 10, "the note was needed {doubted} times");
+    assert!(markers_seen > 10, "the note was needed {markers_seen} times");
 }

@@ -1,4 +1,4 @@
-//! A node's bytes against a vector, and against bytes that are not a node's.
+//! Tests of the node layout against a sorted vector, and with corrupted bytes.
 
 use super::super::page::{PAGE_BYTES, Slotted};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ enum Op {
     Put(u8, usize, bool),
     Remove(usize),
     Live(usize, bool),
-    /// A reader holds a slice while the next operations go on.
+    /// A reader holds a slice of a value during the following operations.
     Hold(usize),
 }
 
@@ -96,7 +96,7 @@ proptest! {
             let bytes = image(&node);
             prop_assert_eq!(bytes.len() % PAGE_BYTES, 0);
             let back = Slotted::from_page(bytes.into(), 0, 7, 9).expect("just encoded");
-            prop_assert!(back.entries_are_apart());
+            prop_assert!(back.entries_are_disjoint());
             prop_assert_eq!(back.used_bytes(), node.used_bytes());
             for (i, (key, value, live)) in model.iter().enumerate() {
                 prop_assert_eq!((back.key(i), back.value(i)), (&key[..], &value[..]));
@@ -134,9 +134,9 @@ fn entries_that_share_bytes_are_found() {
     node.push(b"a", b"12345678", false);
     node.push(b"b", b"12345678", false);
     let mut bytes = image(&node);
-    // Both slots at the first entry: the sum is right, the bytes are not.
+    // Point both slots at the first entry. The sizes still add up, but the entries overlap.
     let slot = bytes[32..36].to_vec();
     bytes[36..40].copy_from_slice(&slot);
     let node = Slotted::from_page(bytes.into(), 0, 7, 9).expect("well-formed");
-    assert!(!node.entries_are_apart());
+    assert!(!node.entries_are_disjoint());
 }

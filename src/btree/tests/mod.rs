@@ -1,4 +1,4 @@
-//! The forest against a `BTreeMap`, and against a disk that loses power.
+//! Tests of the store against a `BTreeMap` model, and on a disk that loses power.
 
 mod buffered;
 mod crash;
@@ -42,7 +42,7 @@ pub fn assert_clean(store: &Store) {
     assert!(report.is_clean(), "{report:#?}");
 }
 
-/// A checkpoint of these trees, run to its end and adopted.
+/// Runs a checkpoint of `trees` to completion, and lets them adopt it.
 pub fn checkpoint(store: &Store, trees: &mut [&mut Tree]) -> CheckpointDone {
     checkpoint_with(store, trees, BTreeMap::new())
 }
@@ -62,7 +62,7 @@ pub fn checkpoint_with(
 
 pub type Model = BTreeMap<Vec<u8>, (Vec<u8>, bool)>;
 
-/// Everything a view holds, by its cursor.
+/// Returns all entries of a view, read with a cursor.
 pub fn contents(view: &super::View) -> Model {
     try_contents(view).unwrap()
 }

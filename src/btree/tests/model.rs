@@ -1,4 +1,4 @@
-//! One tree against a `BTreeMap`.
+//! Property tests of one tree against a `BTreeMap`.
 
 use super::super::node::{Node, Shape};
 use super::super::page::PAGE_BYTES;
@@ -37,7 +37,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Keys of different lengths with long common beginnings.
+/// Returns key number `n`. The keys have different lengths and long common prefixes.
 pub fn key(n: u16) -> Vec<u8> {
     let mut key = format!("key/{:03}", n / 3).into_bytes();
     key.extend(std::iter::repeat_n(b'x', (n % 3) as usize * 7));
@@ -48,7 +48,7 @@ fn live_between(model: &Model, lower: Bound<&[u8]>, upper: Bound<&[u8]>) -> u64 
     model.range::<[u8], _>((lower, upper)).filter(|(_, (_, live))| *live).count() as u64
 }
 
-/// Pages of every node of the tree, one by one.
+/// Counts a tree's pages by visiting every node.
 fn pages(store: &Store, tree: &Tree) -> i64 {
     let mut below: Vec<Arc<Node>> = tree.view().root_node().unwrap().into_iter().collect();
     let mut pages = 0;
@@ -110,7 +110,7 @@ fn run(ops: Vec<Op>, shape: Shape) {
                     found.push(key.to_vec());
                 }
                 assert_eq!(found, expected);
-                // And back again over the same ones.
+                // Then go back over the same entries.
                 expected.reverse();
                 let mut back = Vec::new();
                 for _ in 0..expected.len() {
@@ -164,7 +164,7 @@ fn run(ops: Vec<Op>, shape: Shape) {
                 model = durable.clone();
             }
         }
-        // What is not written yet counts as much as what is.
+        // Unwritten nodes count toward the pages in use like written ones.
         let in_use = store.sizes().in_use_bytes as i64 / PAGE_BYTES as i64;
         assert_eq!(in_use - other, pages(&store, &tree));
         assert_eq!(tree.len(), model.len() as u64);

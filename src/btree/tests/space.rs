@@ -1,4 +1,4 @@
-//! Views, page reuse, loaders, big values: what the file holds and for whom.
+//! Tests of space management: views, page reuse, bulk loaders and large values.
 
 use super::super::node::Shape;
 use super::super::page::PAGE_BYTES;
@@ -43,7 +43,7 @@ fn turn_over(seed: u64) {
         }
         let view = tree.view();
         let mut job = store.begin_checkpoint(vec![(GROUP, KIND, view)], BTreeMap::new());
-        // The writer, new views and old ones, all while the job runs.
+        // Keep writing and creating views while the checkpoint runs.
         for step in 0.. {
             if prng.chance(1, 2) {
                 let (key, value) = (number(prng.below(400)), vec![step as u8; 20]);
@@ -58,7 +58,7 @@ fn turn_over(seed: u64) {
                 tree.pack(&number(from), &number(from + 100));
             }
             if let super::super::Step::Done(done) = job.step().unwrap() {
-                // Sometimes nobody adopts, until the next time.
+                // Sometimes skip `adopt` until a later checkpoint.
                 if prng.chance(3, 4) {
                     tree.adopt(&done);
                 }
@@ -79,7 +79,7 @@ fn turn_over(seed: u64) {
     for (view, model) in kept {
         assert_eq!(contents(&view), model);
     }
-    // Empty again: the file gives its tail back.
+    // Once the tree is empty, the file must shrink.
     for key in model.keys() {
         tree.remove(key).unwrap();
     }
@@ -114,7 +114,7 @@ fn appends_fill_their_pages() {
 }
 
 #[test]
-fn who_needs_everything_once_leaves_the_cache_to_others() {
+fn a_one_time_scan_does_not_evict_other_nodes() {
     let disk = MemDisk::new(1);
     let store = create(&disk, Shape::DEFAULT);
     let mut tree = store.tree(GROUP, KIND);
@@ -244,7 +244,7 @@ fn a_loaded_tree_is_like_any_other() {
         let (mut tree, mut model) = load(&store, entries, 20);
         assert_eq!((tree.len(), tree.live()), (entries, entries.div_ceil(3)));
         assert_eq!(contents(&tree.view()), model);
-        // Changed before any checkpoint has it, so that loaded pages are replaced at once.
+        // Change the tree before its first checkpoint, so that loaded pages are replaced at once.
         for n in (0..entries).step_by(40) {
             tree.put(&number(n), Bytes::from_static(b"new"), true).unwrap();
             model.insert(number(n), (b"new".to_vec(), true));
@@ -296,7 +296,7 @@ fn relocation_empties_the_tail() {
             checkpoint(&store, &mut [&mut tree]);
         }
     }
-    // The old ones go, the new ones sit in the tail.
+    // Remove the old entries, which leaves the newest ones in the file's tail.
     for n in 0..1800 {
         tree.remove(&number(n)).unwrap();
         model.remove(&number(n));
@@ -326,7 +326,7 @@ fn relocation_empties_the_tail() {
     assert_eq!(contents(&tree.view()), model);
     let after = store.sizes();
     assert!(after.file_bytes < before.file_bytes / 2, "{after:?} after {before:?}");
-    // What lies low stays where it is.
+    // Nodes below the offset are not moved.
     assert_eq!(tree.relocate(after.file_bytes, b"", 10_000).unwrap(), None);
     assert_eq!(store.sizes().dirty_bytes, 0);
 }
@@ -342,7 +342,7 @@ fn a_loader_given_up_leaves_nothing() {
     for n in 0..500 {
         loader.push(&number(n), b"value", true).unwrap();
     }
-    // A checkpoint in the middle does not store the loader's pages.
+    // A checkpoint during the load does not store the loader's pages.
     tree.put(b"c", Bytes::from_static(b"d"), true).unwrap();
     checkpoint(&store, &mut [&mut tree]);
     assert_clean(&store);
@@ -378,10 +378,11 @@ fn a_checkpoint_writes_only_what_changed() {
     };
     assert_eq!(written(&mut tree), PAGE_BYTES as u64, "nothing but a meta");
     tree.put(&number(77), vec![2; 100].into(), true).unwrap();
-    // The leaf (2), the inner nodes, the catalogue, the map and its index, the meta.
+    // Expect the leaf (two pages), the inner nodes, the catalogue, the map, its index and the meta
+    // page.
     let bytes = written(&mut tree);
     assert!(bytes <= 9 * PAGE_BYTES as u64, "{bytes}");
-    // Removing what is not there changes nothing.
+    // Removing a missing key changes nothing.
     assert_eq!(tree.remove(b"nothing").unwrap(), None);
     assert_eq!(written(&mut tree), PAGE_BYTES as u64);
 }
@@ -417,7 +418,7 @@ fn leaves_that_were_thinned_out_are_filled_again() {
     }
     checkpoint(&store, &mut [&mut tree]);
     let full = store.sizes().in_use_bytes;
-    // As a compaction does: some of every leaf's, a stretch at a time.
+    // Like a compaction, remove some entries from every leaf, one range at a time.
     let gone: Vec<u64> = (0..KEYS).filter(|n| n % 4 == 1).collect();
     for stretch in gone.chunks(100) {
         stretch.iter().for_each(|n| assert!(tree.remove(&number(*n)).unwrap().is_some()));
