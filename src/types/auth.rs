@@ -1,17 +1,17 @@
-//! Users, roles and permissions as values: what can be asked about them, and who asks.
+//! Users, roles and permissions: the commands that change them, and the identity of a caller.
 
 use super::range::KeyRange;
 use bytes::Bytes;
 
-/// The user that `AuthEnable` requires, and the role that may do everything.
+/// Name of the user that `AuthEnable` requires, and of the role that has every permission.
 pub const ROOT: &str = "root";
 
-/// On whose behalf a request is made: what a token stood for when the request came in.
+/// The user on whose behalf a request is made, as resolved when the request arrived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub user: String,
-    /// The revision of users and roles when the user was told apart. A request that was checked
-    /// under an older one than is applied is refused.
+    /// The auth revision at which the user was identified. The request is refused if a newer auth
+    /// revision has been applied since.
     pub auth_revision: u64,
 }
 
@@ -31,25 +31,27 @@ impl PermissionKind {
     }
 }
 
-/// What a role may do with a range of keys.
+/// A role's access to a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
     pub kind: PermissionKind,
     pub range: KeyRange,
 }
 
-/// A change of users, roles, or of whether they count. Passwords are hashed before they come here.
+/// A command that changes users or roles, or enables or disables auth. Passwords are already
+/// hashed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthCommand {
     Enable,
     Disable,
-    /// The password was right. Every member learns the token, if it is one that members remember
-    /// (a prefix that the member drew; the entry's index makes it unique). Empty for signed ones.
+    /// Records a successful password check. For a simple token, every member stores the token,
+    /// which consists of the random `token_prefix` and the entry's index (to make it unique). The
+    /// prefix is empty for signed tokens.
     Authenticate {
         user: String,
         token_prefix: String,
     },
-    /// `None` is a user without a password, who can only be told by a certificate.
+    /// Adds a user. A user without a `password_hash` can authenticate only with a certificate.
     UserAdd {
         user: String,
         password_hash: Option<Bytes>,
@@ -86,7 +88,7 @@ pub enum AuthCommand {
 }
 
 impl AuthCommand {
-    /// See `Command::name`.
+    /// Returns the operation's name for metrics and log output.
     pub fn name(&self) -> &'static str {
         match self {
             AuthCommand::Enable => "AuthEnable",
@@ -105,14 +107,14 @@ impl AuthCommand {
     }
 }
 
-/// What members must do about the tokens they remember.
+/// A change that each member must make to its table of auth tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
     Granted {
         token: String,
         user: String,
     },
-    /// Deleted, or with another password: who holds a token of this user proves nothing any more.
+    /// The user was deleted or changed its password, so all of its tokens are invalid.
     UserGone {
         user: String,
     },

@@ -1,8 +1,9 @@
-//! What the log can be asked to do: everything apply needs is inside, clock readings included.
+//! The commands that go into the Raft log. A command contains everything needed to apply it,
+//! including clock readings.
 //!
-//! A `Command` is for the keyspace in whose log it stands, a `RootCommand` for the cluster as a whole:
-//! members, keyspaces, versions. The request structs are shared with reads, which do not go through
-//! the log.
+//! A `Command` acts on the keyspace whose log contains it. A `RootCommand` acts on the whole
+//! cluster: its members, keyspaces and versions. The request structs are also used for reads, which
+//! do not go through the log.
 
 use super::auth::{AuthCommand, Caller};
 use super::ids::{GroupId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Term};
@@ -13,20 +14,20 @@ use super::range::KeyRange;
 use super::version::ClusterVersion;
 use bytes::Bytes;
 
-/// A command and who waits for its outcome, as encoded into a log entry (`codec::command`).
+/// A command with its request ID and caller, as encoded in a log entry (`codec::command`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     pub id: RequestId,
-    /// `None` for what members ask among themselves, and while users do not count.
+    /// `None` for a member's internal requests, and while auth is disabled.
     pub caller: Option<Caller>,
     pub command: AnyCommand,
 }
 
-/// By who carries it out.
+/// A command for one keyspace, or for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnyCommand {
     Keyspace(Command),
-    /// In the log of the root group only; elsewhere it is refused.
+    /// Valid only in the root group's log. Any other group refuses the command.
     Root(RootCommand),
 }
 
@@ -42,7 +43,8 @@ impl From<RootCommand> for AnyCommand {
 }
 
 impl AnyCommand {
-    /// The operation's name, for whoever counts: etcd's, where it has one.
+    /// Returns the operation's name for metrics and log output. This is etcd's name where etcd has
+    /// one.
     pub fn name(&self) -> &'static str {
         match self {
             AnyCommand::Keyspace(command) => command.name(),
@@ -51,14 +53,14 @@ impl AnyCommand {
     }
 }
 
-/// Who says that a lease's time is over, or how much of it is left, and what it knew by then.
+/// The state of the leader that proposed a lease expiry or a lease checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseLeader {
-    /// In another term than the entry's, its words are refused at apply: its clock may have missed
-    /// keepalives that its successor has answered.
+    /// The leader's term. The command is refused on apply if the entry has another term, because
+    /// the leader may have missed keepalives that its successor answered.
     pub term: Term,
-    /// The last entry that it had applied. A lease that was granted after it is another one of the
-    /// same id, of which the leader has not heard: apply passes it over.
+    /// The leader's applied index. Apply skips a lease granted after this index: it is a new lease
+    /// with the same ID, which the leader did not know.
     pub applied: LogIndex,
 }
 
@@ -72,13 +74,14 @@ pub enum Command {
         id: LeaseId,
         ttl_seconds: i64,
     },
-    /// A client's revoke has one id and no leader; the leader's expiry has any number.
+    /// Revokes leases. A client's request has one ID and no `leader`; an expiry proposed by the
+    /// leader may have any number of IDs.
     LeaseRevoke {
         ids: Vec<LeaseId>,
         leader: Option<LeaseLeader>,
     },
-    /// Remaining TTLs, so that a new leader does not start from the full ones. 0 clears, and is
-    /// the only one without a leader.
+    /// Records remaining TTLs, so that a new leader does not restart the leases at their full TTLs.
+    /// A TTL of 0 clears the checkpoint, and is the only value proposed without a `leader`.
     LeaseCheckpoint {
         remaining: Vec<(LeaseId, i64)>,
         leader: Option<LeaseLeader>,
@@ -105,30 +108,30 @@ impl Command {
     }
 }
 
-/// What concerns the cluster as a whole, besides its membership: that changes with the
-/// configuration of the root group (`multiraft::change`).
+/// A command that affects the whole cluster. Membership changes are not commands: they are
+/// configuration changes of the root group (`multiraft::change`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RootCommand {
-    /// A member tells its name, client URLs and data directory.
+    /// Publishes a member's name, client URLs and incarnation.
     PublishMember {
         id: NodeId,
         name: String,
         client_urls: Vec<String>,
         incarnation: Incarnation,
     },
-    /// A further keyspace, whose group gets the next id ever. Where one of the name is there with the same
-    /// quota, nothing happens.
+    /// Creates a named keyspace, whose group gets the next unused ID. Does nothing if a keyspace
+    /// with the same name and quota exists.
     CreateKeyspace {
         name: String,
         quota_bytes: u64,
     },
-    /// The same in `Phase::Loading`.
+    /// Creates a named keyspace in `Phase::Loading`, to be filled from a backup.
     CreateToLoad {
         name: String,
         quota_bytes: u64,
         load: LoadId,
     },
-    /// It is served from now on, if it was being loaded.
+    /// Starts serving a keyspace that is in `Phase::Loading`. Does nothing in any other phase.
     KeyspaceLoaded {
         group: GroupId,
     },
@@ -136,34 +139,35 @@ pub enum RootCommand {
         group: GroupId,
         limits: Vec<(Limit, u64)>,
     },
-    /// What is not named stays as it is.
+    /// Changes a keyspace's quota or phase. A field that is `None` is left unchanged.
     ChangeKeyspace {
         group: GroupId,
         quota_bytes: Option<u64>,
         phase: Option<Phase>,
     },
-    /// A keyspace and all that is in it goes away, on every node.
+    /// Destroys a keyspace and all of its data, on every member.
     DestroyKeyspace {
         group: GroupId,
-        /// Not if it was called back meanwhile, or loaded to its end.
+        /// If set, the keyspace must still be in this phase. This protects a keyspace that was
+        /// undeleted or finished loading in the meantime.
         only_in: Option<Phase>,
     },
     Place(super::placement::PlaceCommand),
-    /// The version that the cluster is told to go down to; empty ends that.
+    /// Records the target version of a downgrade. An empty target cancels the downgrade.
     SetDowngrade {
         target: String,
     },
     /// Raises the cluster version, unless the cluster has a member that is not among `members`.
     SetClusterVersion {
         version: ClusterVersion,
-        /// The members that have prepared for it.
+        /// The members that have prepared for `version`.
         members: Vec<NodeId>,
     },
 }
 
 impl AnyCommand {
-    /// The cluster version from which on this command may be proposed. The matches have no wildcard, so that a new
-    /// command has to choose.
+    /// Returns the lowest cluster version at which this command may be proposed. The match has no
+    /// wildcard, so that every new command must declare its version.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
             AnyCommand::Keyspace(
@@ -251,7 +255,7 @@ pub enum SortTarget {
 pub struct RangeRequest {
     pub range: KeyRange,
     pub limit: i64,
-    /// 0 or less is the newest (inside a txn only 0 is).
+    /// The revision to read at. 0 or less means the latest (inside a txn, only 0 does).
     pub revision: i64,
     pub sort_order: SortOrder,
     pub sort_target: SortTarget,
@@ -281,7 +285,7 @@ pub enum CompareResult {
     NotEqual,
 }
 
-/// What a compare looks at, with the operand. An operand the client left out is 0 or empty.
+/// The field that a compare tests, with its operand. An omitted operand is 0 or empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompareTarget {
     Version(i64),
@@ -289,7 +293,7 @@ pub enum CompareTarget {
     Mod(i64),
     Value(Bytes),
     Lease(i64),
-    /// A target this version does not know: it compares as equal (etcd does the same).
+    /// A target that this release does not know. It compares as equal, as in etcd.
     Unknown,
 }
 
@@ -310,7 +314,7 @@ pub struct TxnRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactRequest {
     pub revision: i64,
-    /// Answer only once the old revisions are gone from the store.
+    /// Reply only after the old revisions have been removed from the store.
     pub physical: bool,
 }
 
@@ -321,7 +325,7 @@ pub enum AlarmKind {
 }
 
 impl AlarmKind {
-    /// As etcd writes it.
+    /// Returns the alarm's name as etcd prints it.
     pub fn name(self) -> &'static str {
         match self {
             AlarmKind::NoSpace => "NOSPACE",
@@ -341,6 +345,6 @@ pub enum AlarmAction {
 pub struct AlarmRequest {
     pub action: AlarmAction,
     pub member: NodeId,
-    /// `None` is "every kind" for Get.
+    /// For `AlarmAction::Get`, `None` means every kind.
     pub kind: Option<AlarmKind>,
 }

@@ -1,145 +1,247 @@
-//! The two kinds of failure that cross layers.
+//! The two error types that cross layers.
 //!
-//! `ApiError` is the outcome of a request: deterministic where it comes from apply, and mapped to
-//! a gRPC code and text in one table (`api::errors`). `StorageError` is a disk's or a file's
-//! fault: it stops the member and never becomes an answer to a client. The third kind, a broken
-//! invariant, is an assertion.
+//! `ApiError` is the outcome of a request. It is deterministic when it comes from apply, and one
+//! table maps it to a gRPC code and text (`api::errors`). `StorageError` is a disk failure or a
+//! damaged file. It stops the member and is never returned to a client. The third kind of failure,
+//! a broken invariant, is an assertion.
 
 use super::ids::{GroupId, LogIndex};
 use super::version::ClusterVersion;
 use std::path::PathBuf;
 
-/// Why a request was refused. Each variant is one row of etcd's error table.
+/// Why a request was refused or failed. Each variant has one row in the error table
+/// (`api::errors`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApiError {
+    /// The request has an empty key.
     EmptyKey,
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist.
     KeyNotFound,
+    /// A put has both a value and `ignore_value`.
     ValueProvided,
+    /// A put has both a lease and `ignore_lease`.
     LeaseProvided,
+    /// A txn has more operations than `--max-txn-ops` allows.
     TooManyOps,
+    /// A txn writes the same key more than once.
     DuplicateKey,
+    /// A range request has an unknown sort order or sort target.
     InvalidSortOption,
+    /// The requested revision has been compacted.
     Compacted,
+    /// The requested revision is newer than the current one.
     FutureRevision,
+    /// The quota is exceeded, or the disk is full.
     NoSpace,
+    /// The lease does not exist.
     LeaseNotFound,
+    /// A lease with this ID already exists.
     LeaseExists,
+    /// The TTL exceeds `limits::LEASE_TTL_SECONDS_MAX`.
     LeaseTtlTooLarge,
+    /// The request exceeds a size limit, such as `--max-request-bytes`.
     RequestTooLarge,
+    /// The member is overloaded, or a rate limit was reached.
     TooManyRequests,
+    /// The member does not exist or was removed.
     MemberNotFound,
+    /// The group has no known leader.
     NoLeader,
+    /// The request must go to the leader, and this member is not the leader.
     NotLeader,
+    /// The leader changed while the request was waiting.
     LeaderChanged,
+    /// The member is stopping or has stopped.
     Stopped,
+    /// The request timed out. A write may still take effect.
     Timeout,
+    /// The request timed out, possibly because the previous leader failed.
     TimeoutLeaderFail,
+    /// The request timed out, possibly because a connection to a peer was lost.
     TimeoutConnectionLost,
+    /// The cluster cannot safely make this change in its current state.
     Unhealthy,
+    /// A CORRUPT alarm is active.
     Corrupt,
+    /// A learner does not support this request.
     NotSupportedForLearner,
+    /// The target of a leadership transfer is not a voting member.
     BadLeaderTransferee,
-    /// A member with this id exists (or existed: removed ids are remembered for ever).
+    /// A member with this ID already exists.
     MemberIdExists,
+    /// Another member already has one of these peer URLs.
     PeerUrlExists,
+    /// The member's URLs are invalid.
     BadMemberUrls,
-    /// Strict reconfiguration: too few members have ever started.
+    /// The change would leave too few started members (strict reconfiguration check).
     NotEnoughStarted,
-    /// Only a learner can be promoted.
+    /// The member to promote is not a learner.
     NotLearner,
+    /// The learner to promote has not caught up with the leader.
     LearnerNotReady,
+    /// The cluster already has the maximum number of learners.
     TooManyLearners,
+    /// A leadership transfer did not finish in time.
     TimeoutLeaderTransfer,
+    /// Auth cannot be enabled without a user named `root`.
     RootUserNotExist,
+    /// Auth cannot be enabled unless the user `root` has the role `root`.
     RootRoleNotExist,
+    /// A user with this name already exists.
     UserExists,
-    /// No name was given; or nobody is named where a user must be.
+    /// The user name is empty, or the request has no user although auth requires one.
     UserEmpty,
+    /// The user does not exist.
     UserNotFound,
+    /// A role with this name already exists.
     RoleExists,
+    /// The role does not exist.
     RoleNotFound,
+    /// The role name is empty.
     RoleEmpty,
+    /// The user name or password is wrong.
     AuthFailed,
-    /// The user has no password to compare with.
+    /// A password was given for a user that has none.
     NoPasswordUser,
+    /// The request to grant a permission contains no permission.
     PermissionNotGiven,
+    /// The caller lacks the required permission.
     PermissionDenied,
+    /// The user does not have the role to revoke.
     RoleNotGranted,
+    /// The role does not have the permission to revoke.
     PermissionNotGranted,
+    /// The request requires auth to be enabled.
     AuthNotEnabled,
+    /// The auth token is unknown, expired or malformed.
     InvalidAuthToken,
+    /// The permission is invalid, or the change would remove the root user's access.
     InvalidAuthManagement,
-    /// No `major.minor`.
+    /// The downgrade target is not of the form `major.minor`.
     DowngradeFormat,
-    /// Only one minor version down is possible.
+    /// The downgrade target is not exactly one minor version below the current version.
     DowngradeTarget,
+    /// A downgrade is already in progress.
     DowngradeInProgress,
-    /// Users or roles have changed since the caller was told apart.
+    /// Users or roles have changed since the caller was identified.
     AuthOldRevision,
+    /// The keyspace does not exist or was deleted.
     KeyspaceNotFound,
-    /// One of the name is there, and is not what was asked for.
+    /// A keyspace with this name exists, but with different settings.
     KeyspaceExists,
+    /// The keyspace is suspended.
     KeyspaceSuspended,
+    /// The keyspace name is invalid (see `keyspace::is_keyspace_name`).
     BadKeyspaceName,
+    /// The cluster already has `limits::GROUPS_MAX` named keyspaces.
     TooManyKeyspaces,
-    /// Asked within a keyspace that is not the default one.
+    /// A cluster-wide request was made in a named keyspace.
     OnlyInDefaultKeyspace,
+    /// The keyspace is still being restored from a backup.
     KeyspaceLoading,
-    /// Of a backup that is loaded: it is not the next one, or no keyspace can have held it.
+    /// A chunk of a backup being restored is out of order or has invalid contents.
     BadPiece,
+    /// The keyspace reached its key limit.
     TooManyKeys,
+    /// The keyspace reached its lease limit.
     TooManyLeases,
+    /// The keyspace reached its size limit for users and roles.
     TooManyUsers,
+    /// The keyspace reached its watcher limit.
     TooManyWatchers,
-    /// It is not on this member (any more), and none that has it could be asked.
+    /// This member has no replica of the keyspace, and could not reach a member that has one.
     KeyspaceElsewhere,
-    /// Only a keyspace that was made with a number of copies can be moved.
+    /// The keyspace is replicated on every member, so its replicas cannot be moved.
     KeyspaceEverywhere,
+    /// The replica count is out of range, or does not match the available or pinned members.
     BadCopies,
-    /// The disk has no room for the tombstones. So many keys would fit; 0 if a compaction must come first.
+    /// The disk has no space for the tombstones of this deletion.
     DeleteTooLarge {
+        /// How many keys could be deleted at once; 0 if a compaction must come first.
         keys_max: u32,
     },
-    /// `held_back_by` names the members that cannot move to `needed` now. If it is empty, all can.
+    /// The request needs a higher cluster version.
     ClusterVersionTooLow {
+        /// The cluster version that the request needs.
         needed: ClusterVersion,
+        /// Names of the members that cannot move to `needed` now. Empty if all can.
         held_back_by: String,
     },
 }
 
-/// A fault of the disk or of a file's contents. The member that meets one stops.
+/// A disk failure or a damaged file. A member that encounters one stops.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The operating system refused an operation.
+    /// A file system operation failed.
     #[error("{op} {path}: {source}")]
-    Io { op: &'static str, path: PathBuf, source: std::io::Error },
-    /// Bytes that should hold something else. `offset` is where in the file.
+    Io {
+        /// The name of the operation, such as `write`.
+        op: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// A file's contents are damaged.
     #[error("{path} is damaged at offset {offset}: expected {expected}, found {found}")]
-    Corrupt { path: PathBuf, offset: u64, expected: String, found: String },
+    Corrupt {
+        /// The damaged file.
+        path: PathBuf,
+        /// The byte offset of the damage in the file.
+        offset: u64,
+        /// What should be at `offset`.
+        expected: String,
+        /// What is there instead.
+        found: String,
+    },
     /// The file belongs to another cluster, member or format.
     #[error("{path} has the wrong {what}: expected {expected}, found {found}")]
-    Mismatch { path: PathBuf, what: &'static str, expected: String, found: String },
+    Mismatch {
+        /// The file that does not match.
+        path: PathBuf,
+        /// The property that differs.
+        what: &'static str,
+        /// The value that this member requires.
+        expected: String,
+        /// The value in the file.
+        found: String,
+    },
     /// Another process holds the data directory.
     #[error("{path} is in use by another process")]
-    Locked { path: PathBuf },
-    /// An earlier error has made this handle unusable: nothing is retried after a failed sync.
+    Locked {
+        /// The locked file.
+        path: PathBuf,
+    },
+    /// An earlier error made this handle unusable. A failed write or sync is never retried.
     #[error(
         "{path} cannot be used after an earlier I/O error; check the disk and restart the member"
     )]
-    Poisoned { path: PathBuf },
+    Poisoned {
+        /// The file that the handle refers to.
+        path: PathBuf,
+    },
     /// A committed entry that this build cannot apply. Skipping it would make the member diverge.
     #[error(
         "cannot apply committed log entry {index} of group {group}: {cause}. The entry was \
          probably written by a newer release: start this member with the release that the other \
          members run"
     )]
-    UnknownEntry { group: GroupId, index: LogIndex, cause: String },
+    UnknownEntry {
+        /// The group whose log contains the entry.
+        group: GroupId,
+        /// The entry's index.
+        index: LogIndex,
+        /// Why the entry cannot be applied.
+        cause: String,
+    },
 }
 
 impl StorageError {
+    /// Creates an `Io` error for the operation `op` on `path`.
     pub fn io(op: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> StorageError {
         StorageError::Io { op, path: path.into(), source }
     }
+    /// Creates a `Corrupt` error for the byte at `offset` in `path`.
     pub fn corrupt(
         path: impl Into<PathBuf>,
         offset: u64,
@@ -153,7 +255,7 @@ impl StorageError {
             found: found.into(),
         }
     }
-    /// Whether the disk had no room (the caller may then free some and go on).
+    /// Returns whether the disk was full. The caller may then free some space and continue.
     pub fn is_no_space(&self) -> bool {
         matches!(self, StorageError::Io { source, .. }
             if source.kind() == std::io::ErrorKind::StorageFull)

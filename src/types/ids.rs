@@ -1,4 +1,4 @@
-//! Identifiers and counters, each a type of its own so that the compiler keeps them apart.
+//! Identifiers and counters. Each has its own type, so that the compiler catches mix-ups.
 
 use std::fmt;
 
@@ -9,13 +9,14 @@ macro_rules! counter {
         pub struct $name(pub u64);
 
         impl $name {
+            /// The initial value.
             pub const ZERO: $name = $name(0);
-            /// The value after this one. Overflow is a broken invariant: no log is that long.
+            /// Returns the next value. Panics on overflow, which no real log can reach.
             #[must_use]
             pub fn next(self) -> $name {
                 $name(self.0.checked_add(1).expect(concat!(stringify!($name), " overflows u64")))
             }
-            /// The value before this one, stopping at zero.
+            /// Returns the previous value, saturating at zero.
             #[must_use]
             pub fn prev(self) -> $name {
                 $name(self.0.saturating_sub(1))
@@ -37,8 +38,9 @@ macro_rules! hex_id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// "Nobody": no real identifier is zero.
+            /// The absent ID. No real ID is zero.
             pub const NONE: $name = $name(0);
+            /// Returns whether this is `NONE`.
             pub fn is_none(self) -> bool {
                 self.0 == 0
             }
@@ -54,20 +56,20 @@ macro_rules! hex_id {
 }
 
 hex_id! {
-    /// One process of the cluster; on the etcd wire a *member*, with the same 64-bit id.
+    /// Identifies a member of the cluster. This is the 64-bit member ID of etcd's API.
     NodeId
 }
 hex_id! {
-    /// The identity of a cluster: fixed at bootstrap, changed only by a restore.
+    /// Identifies a cluster. It is fixed at bootstrap, and only a restore changes it.
     ClusterId
 }
 hex_id! {
-    /// A random number drawn when a data directory is created. A member that comes back under
-    /// its old id with another incarnation has lost its disk and must not vote.
+    /// The random ID of a data directory, chosen when the directory is created. A member that
+    /// returns with its old member ID but another incarnation has lost its disk and must not vote.
     Incarnation
 }
 counter! {
-    /// A Raft term (paper, section 5.1).
+    /// A Raft term (Raft paper, section 5.1).
     Term
 }
 counter! {
@@ -75,12 +77,13 @@ counter! {
     LogIndex
 }
 
-/// One Raft log and its state machine. Group 1 is the default keyspace and the root: membership
-/// and the catalogue of further keyspaces are replicated in it. Ids are never reused.
+/// Identifies a Raft group: one log and its state machine. IDs are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u64);
 
 impl GroupId {
+    /// The root group. It holds the default keyspace, the membership and the catalogue of named
+    /// keyspaces.
     pub const ROOT: GroupId = GroupId(1);
 }
 
@@ -90,12 +93,14 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// A client's TTL object. Signed because etcd's is; 0 is "no lease".
+/// Identifies a lease. It is signed, as in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub i64);
 
 impl LeaseId {
+    /// The absent lease.
     pub const NONE: LeaseId = LeaseId(0);
+    /// Returns whether this is `NONE`.
     pub fn is_none(self) -> bool {
         self.0 == 0
     }
@@ -108,15 +113,17 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// One change of one keyspace: `main` counts effective transactions, `sub` the changes inside
-/// one of them. Identifies a change, which `main` alone does not.
+/// Identifies one change of one key within a keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
+    /// The revision that clients see. Each transaction that changes a key increments it.
     pub main: i64,
+    /// The position of the change within its transaction.
     pub sub: i64,
 }
 
 impl Revision {
+    /// Creates a revision from its two parts.
     pub const fn new(main: i64, sub: i64) -> Revision {
         Revision { main, sub }
     }
@@ -128,10 +135,11 @@ impl fmt::Display for Revision {
     }
 }
 
-/// Names one proposal: `origin` is a number drawn at each start of a process, `seq` counts its
-/// requests. The applier answers only requests whose origin is its own process.
+/// Identifies one proposal. The applier returns results only for its own process's requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
+    /// A random number that the proposing process chose at startup.
     pub origin: u64,
+    /// The request's sequence number within that process.
     pub seq: u64,
 }

@@ -1,28 +1,29 @@
-//! What the cluster agrees on about a keyspace before there is anything in it: its name, what it may take,
-//! and whether it is served.
+//! A keyspace's replicated settings: its name, quota, limits and phase.
 
 use super::error::ApiError;
 
-/// Group 1's. It is as old as the cluster, and nobody can make, change or delete it.
+/// Name of the root group's keyspace. It always exists, and cannot be created, changed or deleted.
 pub const DEFAULT_KEYSPACE: &str = "default";
-/// Of a host name's label, which a keyspace's name can be.
+/// Maximum length of a keyspace name. It is that of a DNS label, so the name can be used as one.
 const NAME_BYTES_MAX: usize = 63;
 
-/// Whether clients are served.
+/// A keyspace's lifecycle state, which determines whether it serves clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
+    /// The keyspace serves clients.
     #[default]
     Serving,
-    /// Clients are refused and no lease ends. Everything stays as it is.
+    /// Requests are refused and leases do not expire. The data is kept unchanged.
     Suspended,
-    /// The same, and after a time of grace it goes. Until then it can be called back.
+    /// Like `Suspended`, but the keyspace is destroyed after a grace period unless it is undeleted.
     Deleted,
-    /// It is being filled from a backup. Clients are refused, and it goes on to be served or not at all.
+    /// The keyspace is being restored from a backup and refuses requests. It then either starts
+    /// serving or is destroyed.
     Loading,
 }
 
 impl Phase {
-    /// What clients are told.
+    /// Returns the error that clients get in this phase, if any.
     pub fn check_served(self) -> Result<(), ApiError> {
         match self {
             Phase::Serving => Ok(()),
@@ -33,61 +34,76 @@ impl Phase {
     }
 }
 
-/// What the creator of a keyspace calls the pieces that it is to be loaded with. 0 says nothing of them: who asks
-/// again with it is refused.
+/// Identifies the backup that a keyspace is restored from. The keyspace's creator chooses it. 0
+/// means unidentified, and a repeated create request with 0 is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
-/// What a keyspace can be limited in, besides the bytes that it holds (`node::share`, `node::compactor`).
+/// A per-keyspace limit other than the storage quota (`node::share`, `node::compactor`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
+    /// Maximum number of keys.
     Keys,
+    /// Maximum number of leases.
     Leases,
+    /// Maximum number of watchers.
     Watchers,
+    /// Maximum request rate.
     RequestsPerSecond,
-    /// Of what is written, and of answers and events.
+    /// Maximum rate of bytes in writes, responses and watch events.
     BytesPerSecond,
-    /// Older history is compacted. At most one of these two is set, and takes the place of what the members are told.
+    /// History older than this many milliseconds is compacted. At most one of `HistoryMs` and
+    /// `HistoryRevisions` is set, and it overrides the members' auto-compaction flags.
     HistoryMs,
+    /// History older than this many revisions is compacted.
     HistoryRevisions,
 }
 
 const LIMITS: usize = 7;
 
-/// One number for each `Limit`; 0 is no limit. Thousands of keyspaces may have none, and then this is one word.
+/// A value for each `Limit`, where 0 means unlimited. Without any limits it takes one word, which
+/// matters with thousands of keyspaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Limits(Option<Box<[u64; LIMITS]>>);
 
 impl Limits {
-    /// In the order of `Limit`.
+    /// Returns all values, in the order of `Limit`'s variants.
     pub fn all(&self) -> [u64; LIMITS] {
         self.0.as_deref().copied().unwrap_or_default()
     }
+    /// Creates limits from values in the order of `Limit`'s variants.
     pub fn of_all(all: [u64; LIMITS]) -> Limits {
         Limits((all != [0; LIMITS]).then(|| all.into()))
     }
+    /// Returns the value of `limit`, or `None` if it is unlimited.
     pub fn of(&self, limit: Limit) -> Option<u64> {
-        Some(self.0.as_ref()?[limit as usize]).filter(|most| *most > 0)
+        Some(self.0.as_ref()?[limit as usize]).filter(|value| *value > 0)
     }
-    pub fn set(&mut self, limit: Limit, most: u64) {
+    /// Sets the value of `limit`. 0 removes the limit.
+    pub fn set(&mut self, limit: Limit, value: u64) {
         let mut all = self.all();
-        all[limit as usize] = most;
+        all[limit as usize] = value;
         *self = Limits::of_all(all);
     }
 }
 
+/// The settings of a named keyspace, as replicated in the root group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceInfo {
-    /// See `is_keyspace_name`. Never changes, and belongs to one keyspace at a time.
+    /// The keyspace's name (see `is_keyspace_name`). It never changes, and is unique among existing
+    /// keyspaces.
     pub name: String,
-    /// What it may take in each member's store; 0 is as much as the member has.
+    /// Maximum size of the keyspace in each member's store. With 0, only the member's quota
+    /// applies.
     pub quota_bytes: u64,
+    /// Whether the keyspace serves clients.
     pub phase: Phase,
+    /// Limits other than the quota.
     pub limits: Limits,
 }
 
-/// Whether a keyspace can be called so: by small letters, digits and hyphens between them, as a part of a
-/// host name is. The default keyspace's name is taken.
+/// Returns whether `name` is valid for a named keyspace. Like a DNS label, it must consist of
+/// lowercase letters, digits and inner hyphens. The default keyspace's name is reserved.
 pub fn is_keyspace_name(name: &str) -> bool {
     let is_inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=NAME_BYTES_MAX).contains(&name.len())

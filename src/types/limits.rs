@@ -1,98 +1,108 @@
-//! Every bound of the system, named, with its reason.
+//! The system's size limits and defaults, each with its reason.
 
-/// Frames between peers: a whole append of `APPEND_BYTES_MAX` plus one largest entry fits.
+/// Maximum size of a peer frame. It fits an append of `APPEND_BYTES_MAX` plus the largest entry.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
-/// Entries in one append message: large enough to fill a frame of small entries, small enough
-/// that a follower's turn stays short.
+/// Maximum entries in one append message: enough to fill a frame with small entries, but few enough
+/// to keep an iteration of the follower's core short.
 pub const APPEND_ENTRIES_MAX: usize = 8192;
-/// Bytes of entries in one append message (one entry may exceed it alone).
+/// Maximum entry bytes in one append message. A single entry may be larger.
 pub const APPEND_BYTES_MAX: usize = 1 << 20;
-/// Appends on their way to one follower before the leader waits for an answer.
+/// Maximum appends in flight to one follower before the leader waits for a reply.
 pub const INFLIGHT_APPENDS_MAX: usize = 256;
-/// Bytes on their way to one follower before the leader waits for an answer.
+/// Maximum bytes in flight to one follower before the leader waits for a reply.
 pub const INFLIGHT_BYTES_MAX: usize = 16 << 20;
-/// Entry bytes one group keeps in memory; older ones are read back from the WAL.
+/// Maximum entry bytes that one group caches in memory. Older entries are read back from the WAL.
 pub const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
-/// Bytes of proposals appended by a leader but not committed; beyond it proposals wait.
+/// Maximum bytes that a leader has appended but not committed. Further proposals wait.
 pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
-/// Bytes of writes that wait for a leader, a commit or a checkpoint; beyond it: "too many requests".
+/// Maximum bytes of writes waiting for a leader, a commit or a checkpoint. Further writes get "too
+/// many requests".
 pub const WAITING_WRITES_BYTES_MAX: usize = 256 << 20;
-/// Bytes of unfinished requests of one client thread, and separately of its unsent answers.
+/// Maximum bytes of one client thread's unfinished requests, and separately of its unsent
+/// responses.
 pub const CLIENT_BUFFER_BYTES_MAX: usize = 128 << 20;
-/// Proposals waiting between the API and the core; beyond it: "too many requests" (etcd: 5,000
-/// committed but unapplied; ours counts everything not yet answered).
+/// Maximum unanswered proposals between the API and the core. Further proposals get "too many
+/// requests". (etcd allows 5,000, but counts only entries that are committed and not yet applied.)
 pub const PENDING_PROPOSALS_MAX: usize = 16_384;
-/// Groups of one cluster that exist at a time: each costs a replica's state on every node.
+/// Maximum number of non-root groups in a cluster. Each costs a replica's state on every member.
 pub const GROUPS_MAX: usize = 16_384;
-/// Read-index requests (each usually a batch of client reads) waiting at one replica of a group.
+/// Maximum read-index requests waiting at one replica. Each is usually a batch of client reads.
 pub const READS_PENDING_MAX: usize = 4_096;
-/// Committed entry bytes handed to the applier and not yet applied, per group.
+/// Maximum bytes of one group's committed entries that are queued for the applier.
 pub const APPLY_BYTES_MAX: usize = 8 << 20;
-/// One chunk of a raft snapshot: its memory at both ends.
+/// Target size of one chunk of a Raft snapshot, which bounds the memory used at both ends.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// The default bound on a client request (etcd's `--max-request-bytes`).
+/// Default maximum size of a client request (etcd's `--max-request-bytes`).
 pub const REQUEST_BYTES_DEFAULT: usize = 1_572_864;
-/// What gRPC may receive beyond a request's bound (etcd adds the same).
+/// Bytes by which a gRPC message may exceed the maximum request size, as in etcd.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 /// etcd's default for `--max-txn-ops`.
 pub const TXN_OPS_DEFAULT: usize = 128;
-/// Nesting of txns that decoding accepts: deeper ones are refused before they use the stack.
+/// Maximum nesting depth of txns. The decoder rejects deeper ones to protect the stack.
 pub const TXN_DEPTH_MAX: usize = 32;
 /// etcd's largest TTL, in seconds.
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// Events buffered for one watcher before it falls back to reading the feed.
+/// Maximum event bytes buffered for one watcher before it falls back to reading the event feed.
 pub const WATCHER_BUFFER_BYTES_MAX: usize = 4 << 20;
-/// Answers under way that are too long to be held: each pins a state and keeps a piece of it.
+/// Maximum concurrent reads whose responses are too large to buffer. Each pins a view of the store
+/// and holds one chunk in memory.
 pub const LONG_READS_MAX: usize = 64;
-/// Long reads that wait for a place; beyond it: "too many requests".
+/// Maximum long reads waiting to start. Further ones get "too many requests".
 pub const LONG_READS_WAITING_MAX: usize = 1_024;
-/// What ranges in another order than by key may take in memory, all together: 1.6 million keys by a
-/// number.
+/// Maximum total memory for sorting ranges by a field other than the key. This is enough to sort
+/// 1.6 million keys by a numeric field.
 pub const ORDER_BYTES_MAX: usize = 64 << 20;
-/// What waits to be sent on all watch streams together; beyond it their watchers read the feed.
+/// Maximum unsent bytes on all watch streams together. Beyond it, watchers read the event feed.
 pub const WATCH_BUFFERS_BYTES_MAX: usize = 256 << 20;
-/// Watchers of one stream: each change of a key is handed to all that want it before the next.
+/// Maximum watchers on one stream. Each change is delivered to all matching watchers before the
+/// next.
 pub const WATCHERS_PER_STREAM_MAX: usize = 32_768;
-/// Keys of this size count for watchers, and what all those of a member may take.
+/// A watcher whose key and range end total at most this size does not count toward
+/// `WATCH_KEYS_BYTES_MAX`.
 pub const WATCH_KEY_BYTES_FREE: usize = 4 << 10;
+/// Maximum total size of the large keys that one member's watchers watch.
 pub const WATCH_KEYS_BYTES_MAX: usize = 64 << 20;
-/// Watchers of one member: each takes about half a kilobyte.
+/// Maximum watchers on one member. Each takes about half a kilobyte.
 pub const WATCHERS_MAX: usize = 262_144;
-/// The quota when the operator sets none (etcd: 2 GiB).
+/// Default storage quota, the same as etcd's.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
-/// What the disk must keep free for puts to go on: two segments of the log, and a checkpoint of
-/// what deletes change. From there on only what makes room is taken.
+/// Free disk space that puts require: two WAL segments, plus a checkpoint of the pages that deletes
+/// change. With less, only requests that free space are accepted.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
-/// A store file a quarter longer than what it holds, and this much more, is shortened by itself.
+/// The store file is defragmented automatically once it exceeds 1.25 times the size of its contents
+/// by this many bytes.
 pub const STORE_SLACK_BYTES: u64 = 32 << 20;
-/// Default page cache, dirty pages included: what a million small keys take.
+/// Default size of the page cache, including dirty pages. It holds a million small keys.
 pub const CACHE_BYTES_DEFAULT: usize = 256 << 20;
-/// What a keyspace's buffer of overwritten keys may take, and every checkpoint may have to write.
+/// Returns the maximum size of a keyspace's overwrite buffer. Every checkpoint may have to write
+/// the whole buffer.
 pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
     cache_bytes as u64 / 8
 }
-/// WAL tail beyond the store at which a checkpoint is due, and at twice which proposals wait.
+/// WAL bytes since the last checkpoint at which the next one is due. At twice this, proposals wait.
 pub const WAL_TAIL_BYTES: u64 = 64 << 20;
-/// Entries beyond the store at which one is due: what a start repeats in two seconds.
+/// Entries since the last checkpoint at which the next one is due. Startup replays this many in two
+/// seconds.
 pub const WAL_TAIL_ENTRIES: u64 = 400_000;
 /// Entries kept below the applied index for slow followers (etcd: 5,000).
 pub const TRIM_KEEP_ENTRIES: u64 = 5_000;
 /// Entry bytes kept below the applied index for slow followers.
 pub const TRIM_KEEP_BYTES: u64 = 64 << 20;
-/// Bytes of messages waiting for one peer: two groups' full windows, or many idle groups.
+/// Maximum bytes of messages queued for one peer: the full in-flight windows of two groups, or the
+/// traffic of many idle groups.
 pub const PEER_QUEUE_BYTES_MAX: usize = 32 << 20;
-/// Messages waiting for one peer, small ones included.
+/// Maximum number of messages queued for one peer, however small they are.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 16_384;
-/// An empty queue keeps room for so many; what a burst has needed beyond is given back.
+/// Capacity, in items, that an empty queue keeps. Any more that a burst allocated is freed.
 pub const QUEUE_ROOM_KEPT: usize = 512;
-/// Bytes of snapshot chunks and other bulk waiting for one peer.
+/// Maximum bytes of snapshot chunks and other bulk data queued for one peer.
 pub const PEER_BULK_BYTES_MAX: usize = 8 << 20;
-/// Bytes written to a peer at once: large enough to be cheap, small enough that a heartbeat
-/// queued meanwhile leaves soon.
+/// Target size of one write to a peer: large enough to be efficient, but small enough that a
+/// heartbeat queued during the write is sent soon.
 pub const PEER_WRITE_BYTES: usize = 1 << 20;
-/// The first frame on a stream, from somebody who has not shown yet who it is.
+/// Maximum size of a handshake frame, whose sender is not yet authenticated.
 pub const PEER_HELLO_BYTES_MAX: usize = 64 << 10;
-/// What a member answers to whoever is about to join: its membership, far above any real one.
+/// Maximum size of the member list sent to a joining member. Real lists are far smaller.
 pub const PEER_ROSTER_BYTES_MAX: usize = 1 << 20;
-/// Streams accepted and open at a time, strangers included.
+/// Maximum open inbound peer streams, including those of unknown peers.
 pub const PEER_INBOUND_MAX: usize = 1024;

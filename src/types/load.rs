@@ -1,17 +1,18 @@
-//! What a backup holds, cut into pieces that fit into a log: how a keyspace is filled in a cluster that runs.
+//! A backup split into chunks that fit into log entries, for restoring a keyspace in a running
+//! cluster.
 
 use super::ids::{LeaseId, Revision};
 use bytes::Bytes;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Piece {
-    /// From 0, without gaps. One that comes again changes nothing.
+    /// The chunk's sequence number, from 0 without gaps. A repeated chunk is ignored.
     pub number: u64,
-    /// In the order of revisions, over all pieces.
+    /// Key versions, in revision order across all chunks.
     pub versions: Vec<Version>,
-    /// Each with its seconds to live, which begin when the keyspace is served.
+    /// Leases with their TTLs in seconds, which start to run when the keyspace starts serving.
     pub leases: Vec<(LeaseId, i64)>,
-    /// Of the last piece.
+    /// Set only in the last chunk.
     pub end: Option<End>,
 }
 
@@ -23,22 +24,23 @@ pub struct Version {
     pub version: i64,
     pub lease: LeaseId,
     pub key: Bytes,
-    /// `None` where the key was deleted.
+    /// `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct End {
-    /// Below 0 if there never was a compaction.
+    /// The compaction revision, or a negative number if the keyspace was never compacted.
     pub compact_revision: i64,
-    /// Left out after the newest revision, which then counts as compacted: etcdutl's `--bump-revision`.
+    /// Number of revisions to skip after the latest one, which then counts as compacted (etcdutl's
+    /// `--bump-revision`).
     pub skip_revisions: i64,
-    /// Users and roles, as `AuthState::rows` gives them.
+    /// Users and roles, as `AuthState::rows` returns them.
     pub users: Vec<(Bytes, Bytes)>,
 }
 
 impl Version {
-    /// About what it takes in a log or a store.
+    /// Returns the approximate size of this version in a log entry or in the store.
     pub fn cost_bytes(&self) -> usize {
         64 + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }

@@ -1,33 +1,37 @@
-//! Hash maps whose order depends on nothing but their contents and history.
+//! Deterministic hash maps, whose iteration order depends only on the operations performed on them.
 //!
-//! hashbrown's default hasher is seeded from addresses, std's from the system: both make one
-//! seed play two histories. These aliases hash with a fixed function. Iterate them only where
-//! the order cannot reach an effect; elsewhere sort, or use a `BTreeMap`.
+//! hashbrown seeds its default hasher from addresses, and std from the operating system. Either
+//! would let one simulator seed produce different runs, so these aliases use a fixed hash function.
+//! Iterate over them only where the order cannot affect behaviour; elsewhere sort, or use a
+//! `BTreeMap`.
 
 pub use hashbrown::HashTable;
 use std::hash::{BuildHasher, BuildHasherDefault, Hasher};
 
+/// Builds the unseeded `FixedHasher`.
 pub type FixedState = BuildHasherDefault<FixedHasher>;
+/// A hash map with deterministic iteration order.
 pub type Map<K, V> = hashbrown::HashMap<K, V, FixedState>;
+/// A hash set with deterministic iteration order.
 pub type Set<K> = hashbrown::HashSet<K, FixedState>;
 
-/// For keys that clients choose: who does not know the secret cannot make them collide. The secret
-/// comes as data, like all that is random.
+/// A keyed hasher for maps whose keys clients choose: without the secret, a client cannot force
+/// collisions. The caller passes the secret in, like all random input.
 #[derive(Clone, Copy, Debug)]
 pub struct SecretState(pub u64);
 
 impl BuildHasher for SecretState {
     type Hasher = FixedHasher;
     fn build_hasher(&self) -> FixedHasher {
-        // Both of what is folded and of what it is multiplied by nothing is known.
+        // Both the initial state and the multiplier depend on the secret.
         let mut state = FixedHasher::default();
         state.mix(self.0);
         FixedHasher { state: state.state, multiplier: self.0 | 1 }
     }
 }
 
-/// A multiply-and-fold hash over 8-byte words. Fast and fixed; not meant to resist an attacker
-/// who chooses keys, so maps keyed by client bytes use a `SecretState` or a `BTreeMap`.
+/// A fast, deterministic multiply-and-fold hash over 8-byte words. It does not resist an attacker
+/// who chooses the keys, so maps keyed by client data use `SecretState` or a `BTreeMap`.
 #[derive(Clone, Copy)]
 pub struct FixedHasher {
     state: u64,
@@ -60,7 +64,7 @@ impl Hasher for FixedHasher {
         }
         let mut last = [0; 8];
         last[..tail.len()].copy_from_slice(tail);
-        // The length keeps "a" and "a\0" apart.
+        // Mixing in the length distinguishes "a" from "a\0".
         self.mix(u64::from_le_bytes(last) ^ ((bytes.len() as u64) << 56));
     }
     fn write_u64(&mut self, value: u64) {

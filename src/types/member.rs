@@ -1,17 +1,21 @@
-//! What the cluster knows of one member.
+//! The replicated description of a cluster member.
 
 use super::ids::{Incarnation, NodeId};
 
-/// One row of the membership, replicated in the root group.
+/// One member of the cluster, as replicated in the root group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
+    /// The member's ID.
     pub id: NodeId,
-    /// Empty until the member has published itself ("unstarted" in etcd's words).
+    /// The member's name. Empty until the member has published it ("unstarted" in etcd's terms).
     pub name: String,
+    /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
-    /// Empty until the member has published itself.
+    /// The URLs that serve clients. Empty until the member has published them.
     pub client_urls: Vec<String>,
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
-    /// The data directory that may speak as this member; `None` until it has published itself.
+    /// The ID of the only data directory that may act as this member. `None` until the member has
+    /// published it.
     pub incarnation: Option<Incarnation>,
 }

@@ -1,113 +1,157 @@
-//! What two replicas of one group say to each other.
+//! The Raft messages that the replicas of a group exchange.
 
 use super::entry::{ConfState, Entry};
 use super::ids::{GroupId, LogIndex, NodeId, Term};
 use bytes::Bytes;
 
-/// One Raft message. The group is part of every message: one stream between two nodes carries
-/// all groups.
+/// One Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
+    /// The Raft group. Every message names it, because all groups share one stream between two
+    /// members.
     pub group: GroupId,
+    /// The sender.
     pub from: NodeId,
+    /// The recipient.
     pub to: NodeId,
+    /// The sender's term. A pre-vote carries the term of the proposed election instead, and
+    /// messages that are valid in any term may carry zero.
     pub term: Term,
+    /// The type of the message and its fields.
     pub body: MessageBody,
 }
 
+/// The type-specific part of a Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MessageBody {
-    /// "Would you vote for me in `term`?" Changes no state at the receiver (thesis 9.6).
+    /// Asks whether the receiver would vote for the sender in the message's term. It changes no
+    /// state on the receiver (Raft thesis, section 9.6).
     PreVote {
+        /// Index of the candidate's last entry.
         last_index: LogIndex,
+        /// Term of the candidate's last entry.
         last_term: Term,
     },
+    /// The reply to `PreVote`.
     PreVoteReply {
+        /// Whether the sender would vote for the candidate.
         granted: bool,
     },
-    /// `forced` marks an election started by a leader's transfer: the receiver's leader
-    /// stickiness does not apply.
+    /// Requests a vote (Raft's RequestVote).
     Vote {
+        /// Index of the candidate's last entry.
         last_index: LogIndex,
+        /// Term of the candidate's last entry.
         last_term: Term,
+        /// The election was started by a leadership transfer, so leader stickiness does not apply.
         forced: bool,
     },
+    /// The reply to `Vote`.
     VoteReply {
+        /// Whether the sender voted for the candidate.
         granted: bool,
     },
+    /// Replicates entries to a follower (Raft's AppendEntries).
     Append {
+        /// Index of the entry just before `entries`.
         prev_index: LogIndex,
+        /// Term of the entry at `prev_index`.
         prev_term: Term,
+        /// The leader's commit index.
         commit: LogIndex,
+        /// Consecutive entries to append. May be empty.
         entries: Vec<Entry>,
     },
-    /// `index` is the last index known persisted when accepted, the refused `prev_index`
-    /// otherwise; `reject` then carries where the leader should look next.
+    /// The reply to `Append`.
     AppendReply {
+        /// On success, the last index known to be persisted. On rejection, the rejected
+        /// `prev_index`.
         index: LogIndex,
+        /// Set on rejection, to tell the leader where to probe next.
         reject: Option<RejectHint>,
     },
-    /// `commit` never exceeds what the leader knows the receiver to have. `context` is the
-    /// newest read-index context the leader wants confirmed, 0 for none.
+    /// Asserts the sender's leadership and confirms pending reads.
     Heartbeat {
+        /// The commit index, capped at the last entry that the leader knows the receiver has.
         commit: LogIndex,
+        /// The latest read-index context that the leader wants confirmed, or 0 for none.
         context: u64,
     },
+    /// The reply to `Heartbeat`.
     HeartbeatReply {
+        /// The heartbeat's read-index context, echoed back.
         context: u64,
     },
-    /// "Your log is too old: fetch my state at this point." The data goes another way.
+    /// Asks a follower to fetch a Raft snapshot, because the entries that it needs have been
+    /// trimmed. The data is transferred separately.
     Snapshot {
+        /// The log position and configuration of the snapshot.
         meta: SnapshotMeta,
     },
-    /// The receiver could not take the snapshot; the leader probes again.
+    /// The follower could not install the snapshot, so the leader probes it again.
     SnapshotRefused {
+        /// Index of the refused snapshot.
         index: LogIndex,
     },
+    /// Tells the target of a leadership transfer to start an election immediately.
     TimeoutNow,
-    /// A fact, of no term, that wants no answer: this entry is committed. A leader says so when it has no entries to
-    /// send; so does who refuses a vote to a candidate that needs it only because it does not know.
+    /// Announces that an entry is committed. It is valid in any term and has no reply. A leader
+    /// sends it when it has no entries to send. A voter sends it to a candidate, which may need
+    /// that vote only because it does not know that a configuration change is committed.
     Committed {
+        /// Index of the committed entry.
         index: LogIndex,
+        /// Term of the committed entry.
         term: Term,
     },
-    /// The sender's disk was put back from an older copy: its log ends at `last`, and what it had
-    /// acknowledged after that counts no more.
+    /// Reports that the sender's disk was restored from an older copy, so its acknowledgements of
+    /// entries after `last` are void.
     Forgotten {
+        /// Index of the last entry that the sender still has.
         last: LogIndex,
     },
-    /// A follower forwards what its clients proposed.
+    /// Forwards a follower's proposals to the leader.
     Propose {
+        /// The encoded proposals.
         data: Vec<Bytes>,
     },
-    /// A follower asks for a read point; `context` is the follower's own.
+    /// Asks the leader for a read index.
     ReadIndex {
+        /// An ID that the follower chooses to match the reply.
         context: u64,
     },
+    /// The reply to `ReadIndex`.
     ReadIndexReply {
+        /// The request's context, echoed back.
         context: u64,
+        /// The index that the follower must apply before it serves the read.
         index: LogIndex,
     },
 }
 
-/// Where a follower's log and the leader's may still agree: the follower's guess and the term of
-/// the entry there, so that a whole term is skipped per round trip (paper 5.3, end).
+/// A follower's hint of where its log may still match the leader's. It lets the leader skip a whole
+/// term per round trip (Raft paper, end of section 5.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RejectHint {
+    /// The highest index at which the logs may match.
     pub index: LogIndex,
+    /// Term of the follower's entry at `index`.
     pub term: Term,
 }
 
-/// The point of a log that a raft snapshot stands for.
+/// The log position and configuration of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMeta {
+    /// Index of the last entry that the snapshot includes.
     pub index: LogIndex,
+    /// Term of the entry at `index`.
     pub term: Term,
+    /// The group's configuration at `index`.
     pub conf: ConfState,
 }
 
 impl MessageBody {
-    /// A short name for notes, traces and counters.
+    /// Returns the message type's name for log output, traces and metrics.
     pub fn name(&self) -> &'static str {
         match self {
             MessageBody::PreVote { .. } => "PreVote",

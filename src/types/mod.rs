@@ -1,10 +1,10 @@
-//! The plain values that every other layer speaks in.
+//! The plain data types that all other layers share.
 //!
-//! Nothing here does I/O, allocates without being told to, or knows an encoding: layouts on the
-//! wire and on disk live in `codec` and `api`, so that they change only on purpose.
+//! Nothing here does I/O, allocates implicitly or defines an encoding. The wire and disk formats
+//! live in `codec` and `api`, so that they change only on purpose.
 //!
-//! Read first: `ids`, then `entry` and `message` (what Raft moves), then `command` and `reply`
-//! (what a keyspace is asked to do and what it answers).
+//! Start with `ids`, then `entry` and `message` (what Raft replicates and sends), then `command`
+//! and `reply` (a keyspace's requests and responses).
 
 pub mod auth;
 pub mod command;

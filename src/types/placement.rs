@@ -1,54 +1,63 @@
-//! What the cluster agrees on about where keyspaces live. `multiraft::placement` says how it changes.
+//! The replicated state that says which members host each keyspace. `multiraft::placement`
+//! describes how it changes.
 
 use super::keyspace::LoadId;
 use super::{GroupId, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// More voters make a group slower and no safer.
+/// Maximum replica count of a placed keyspace. More voters make a group slower and no safer.
 pub const COPIES_MAX: u64 = 7;
 
+/// A set of members.
 pub type Members = BTreeSet<NodeId>;
 
-/// Where a keyspace is that does not live on every member.
+/// The placement of a keyspace that is not replicated on every member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
+    /// The desired number of replicas.
     pub copies: u64,
-    /// Where the operator wants them; empty is anywhere.
+    /// The members that the operator has pinned the replicas to. Empty means any members.
     pub pins: Members,
-    /// Who serves its clients.
+    /// The members that currently serve the keyspace's clients.
     pub homes: Members,
-    /// Who is to be its voters, and why.
+    /// The members that should become the group's voters.
     pub target: Members,
+    /// Why `target` was chosen.
     pub reason: Reason,
-    /// Who has a replica: both of these, and whoever else may still be in the group's configuration.
+    /// The members that have a replica: `homes`, `target`, and any others that may still be in the
+    /// group's configuration.
     pub holders: Members,
-    /// Holders since its birth. All others begin with nothing.
+    /// The members that have held a replica since the group was created. Any other member starts
+    /// with an empty replica.
     pub natives: Members,
-    /// Former holders whose disks may not have forgotten it yet, each with the entry of group 1 that ended
-    /// its replica. They are not chosen again.
+    /// Former holders that may still have the replica on disk, each with the index of the root
+    /// group's entry that removed its replica. These members cannot be chosen as targets.
     pub left: BTreeMap<NodeId, LogIndex>,
-    /// How many targets it has had.
+    /// How many times `target` has changed. It identifies the current move.
     pub moves: u64,
-    /// The term of the group's leader that may change its configuration.
+    /// The term of the group leader that is allowed to change the group's configuration.
     pub mover: Term,
-    /// An entry of the group, committed, by which every former holder was out of its configuration.
+    /// A committed entry of the group at which no former holder was in its configuration any more.
     pub cleared: (LogIndex, Term),
-    /// What a copy counts for beyond that of an empty keyspace, for its size and its writes (`node::weights`).
+    /// A replica's load beyond that of an empty keyspace, based on its size and write rate
+    /// (`node::weights`).
     pub weight: u16,
 }
 
 impl Placement {
-    /// Whether the member is on its way out, from which there is no turning back before it has forgotten.
+    /// Returns whether `member` is giving up its replica. If so, it cannot become a target again
+    /// until it has deleted the replica from its disk.
     pub fn is_left_by(&self, member: NodeId) -> bool {
         let stays = self.homes.contains(&member) || self.target.contains(&member);
         self.left.contains_key(&member) || self.holders.contains(&member) && !stays
     }
 
-    /// What a copy counts for.
+    /// Returns the load that one replica puts on its member, for balancing.
     pub fn load(&self) -> usize {
         1 + usize::from(self.weight)
     }
 
+    /// Returns whether a move to `target` is in progress.
     pub fn is_moving(&self) -> bool {
         self.homes != self.target || self.holders != self.target
     }
@@ -58,29 +67,38 @@ impl Placement {
         [&self.homes, &self.holders].iter().all(|of| of.intersection(up).count() > of.len() / 2)
     }
 
-    /// Whether the keyspace prevents the removal of these members. Without a quorum it could never drop their
-    /// replicas, and there may be no member that can take its last replica.
+    /// Returns whether the keyspace prevents the removal of these members. Without a quorum it
+    /// could never drop their replicas, and there may be no member that can take its last replica.
     pub fn blocks_removal(&self, removed: &Members, up: &Members) -> bool {
         !self.holders.is_disjoint(removed)
             && (!self.has_quorum(up) || self.homes.is_subset(removed))
     }
 }
 
-/// Why a keyspace has the target that it has.
+/// Why a keyspace's current target was chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reason {
+    /// The keyspace still has its initial placement.
     #[default]
     Created,
+    /// A member was unreachable for too long.
     Lost,
+    /// A member is being removed from the cluster.
     Departs,
+    /// A member was drained.
     Drained,
+    /// The number of replicas differed from the desired count.
     Copies,
+    /// The operator pinned the replicas to other members.
     Pinned,
+    /// The move spreads the replicas over more zones.
     Zones,
+    /// The move balances the load between members.
     Balance,
 }
 
 impl Reason {
+    /// Returns a description for operators.
     pub fn words(self) -> &'static str {
         match self {
             Reason::Created => "initial placement",
@@ -95,42 +113,102 @@ impl Reason {
     }
 }
 
-/// A member as a place for keyspaces.
+/// The attributes of a member that affect placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Site {
-    /// Members of one zone fail together. Without a name it is in one of its own.
+    /// The member's failure domain. If empty, the member counts as a zone of its own.
     pub zone: String,
-    /// It is to have no copies, and to lead no further group.
+    /// Whether the member should hold no placed replicas and lead no non-root group.
     pub is_drained: bool,
-    /// By its own word: it gets no more copies.
+    /// Whether the member has reported that it is full. A full member gets no new replicas.
     pub is_full: bool,
 }
 
-/// The commands of group 1 about all this. Those that come late or twice change nothing.
+/// The root group's placement commands. A stale or repeated command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaceCommand {
-    /// As `CreateKeyspace` or `CreateToLoad`, on some members; not on those that its proposer finds `away`.
-    Create { name: String, quota_bytes: u64, load: Option<LoadId>, copies: u64, away: Members },
-    /// The operator's wish.
-    Want { group: GroupId, copies: u64, pins: Members },
-    /// What is not named stays as it is.
-    Mark { member: NodeId, zone: Option<String>, is_drained: Option<bool>, is_full: Option<bool> },
-    /// The next target after so many `moves`.
-    Move { group: GroupId, moves: u64, target: Members, reason: Reason },
-    /// The group's leader in `term`, which has applied `index`, says how far the move is.
-    Report { group: GroupId, moves: u64, term: Term, index: LogIndex, stage: Stage },
-    /// Nothing is left on the member's disk of the replica that ended `at` that entry.
-    Forgotten { group: GroupId, member: NodeId, at: LogIndex },
-    /// By the group's leader.
-    Weigh { group: GroupId, weight: u16 },
+    /// Creates a placed keyspace, like `RootCommand::CreateKeyspace` or `CreateToLoad`.
+    Create {
+        /// The keyspace's name.
+        name: String,
+        /// The keyspace's storage quota, or 0 for none.
+        quota_bytes: u64,
+        /// Set if the keyspace will be restored from a backup.
+        load: Option<LoadId>,
+        /// The number of replicas.
+        copies: u64,
+        /// Members that the proposer cannot reach, which get no replica.
+        away: Members,
+    },
+    /// Sets the replica count and pinned members that the operator wants.
+    Want {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The desired number of replicas.
+        copies: u64,
+        /// Exactly `copies` members to hold the replicas, or empty for any.
+        pins: Members,
+    },
+    /// Updates a member's `Site`. A field that is `None` is left unchanged.
+    Mark {
+        /// The member to update.
+        member: NodeId,
+        /// The new `Site::zone`.
+        zone: Option<String>,
+        /// The new `Site::is_drained`.
+        is_drained: Option<bool>,
+        /// The new `Site::is_full`.
+        is_full: Option<bool>,
+    },
+    /// Starts a move to a new target.
+    Move {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The expected `Placement::moves`. The command is ignored if it differs.
+        moves: u64,
+        /// The members that should become the group's voters.
+        target: Members,
+        /// Why the move is made.
+        reason: Reason,
+    },
+    /// Reports the progress of a move. The group's leader proposes it.
+    Report {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The `Placement::moves` of the move being reported.
+        moves: u64,
+        /// The reporting leader's term.
+        term: Term,
+        /// The reporting leader's applied index.
+        index: LogIndex,
+        /// How far the move has come.
+        stage: Stage,
+    },
+    /// Reports that a former holder has deleted its replica from disk.
+    Forgotten {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The former holder.
+        member: NodeId,
+        /// The root group's entry that removed the replica, from `Placement::left`.
+        at: LogIndex,
+    },
+    /// Updates `Placement::weight`. The group's leader proposes it.
+    Weigh {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The new weight.
+        weight: u16,
+    },
 }
 
+/// The progress of a move, as reported by the group's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// It takes the move over.
+    /// The leader has taken charge of the move.
     Taken,
-    /// The target's members are the voters.
+    /// The members of the target are the group's voters.
     Arrived,
-    /// And nobody else is in the configuration.
+    /// The members of the target are the only members of the group's configuration.
     Cleared,
 }

@@ -1,13 +1,15 @@
-//! A small seeded generator, ours so that an upgrade of a library never changes what a seed
-//! means. SplitMix64 spreads the seed, xoshiro256** draws (Blackman and Vigna, public domain
-//! algorithms).
+//! A small seeded random number generator. It is implemented here so that a library upgrade never
+//! changes the sequence of a seed. SplitMix64 expands the seed, and xoshiro256** generates the
+//! numbers (public domain algorithms by Blackman and Vigna).
 
+/// A deterministic pseudo-random number generator. It is not cryptographically secure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prng {
     state: [u64; 4],
 }
 
 impl Prng {
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Prng {
         let mut x = seed;
         let mut next = || {
@@ -20,7 +22,8 @@ impl Prng {
         Prng { state: [next(), next(), next(), next()] }
     }
 
-    /// An independent stream for one purpose: drawing more from one never shifts another.
+    /// Creates an independent generator for `purpose`, so that drawing more numbers for one purpose
+    /// never changes the numbers of another.
     #[must_use]
     pub fn stream(seed: u64, purpose: &str) -> Prng {
         let mut h = 0xcbf2_9ce4_8422_2325_u64;
@@ -30,6 +33,7 @@ impl Prng {
         Prng::new(seed ^ h.rotate_left(17))
     }
 
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.state;
         let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -43,13 +47,13 @@ impl Prng {
         result
     }
 
-    /// A number in `0..bound`. `bound` must not be zero.
+    /// Returns a number in `0..bound`. Panics if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "a number below zero was asked for");
+        assert!(bound > 0, "the bound must not be zero");
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number in `low..=high`.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high, "an empty interval {low}..={high}");
         if low == 0 && high == u64::MAX {
@@ -59,7 +63,7 @@ impl Prng {
         }
     }
 
-    /// True in `numerator` of `denominator` cases.
+    /// Returns true with probability `numerator / denominator`.
     pub fn chance(&mut self, numerator: u64, denominator: u64) -> bool {
         self.below(denominator) < numerator
     }

@@ -1,9 +1,10 @@
-//! Ranges of keys in etcd's terms.
+//! Key ranges with etcd's semantics.
 
 use bytes::Bytes;
 
-/// A range of keys as etcd's requests spell it: an empty `end` is the single key, an `end` of
-/// one zero byte is everything from `key` on, anything else is the half-open `[key, end)`.
+/// A range of keys as written in etcd's requests. An empty `end` means the single key, an `end` of
+/// one zero byte means all keys from `key` on, and any other `end` means the half-open `[key,
+/// end)`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct KeyRange {
     pub key: Bytes,
@@ -30,7 +31,7 @@ impl KeyRange {
         }
         key >= self.key.as_ref() && (self.is_from_key() || key < self.end.as_ref())
     }
-    /// Whether no key can be inside: an end that does not lie after the key.
+    /// Whether the range can contain no key, because `end` is not greater than `key`.
     pub fn is_empty_range(&self) -> bool {
         !self.is_single() && !self.is_from_key() && self.end <= self.key
     }

@@ -1,4 +1,4 @@
-//! What a keyspace answers.
+//! The responses and watch events of a keyspace.
 
 use super::command::AlarmKind;
 use super::ids::{GroupId, LeaseId, NodeId};
@@ -33,19 +33,20 @@ pub struct DeleteRangeReply {
     pub prev_kvs: Vec<KeyValue>,
 }
 
-/// One operation's answer inside a txn; `revision` is what etcd puts into the inner header.
+/// The response to one operation of a txn. `revision` goes into the inner response header, as in
+/// etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplyOp {
     Range {
         revision: i64,
         reply: RangeReply,
     },
-    /// A range that is read when the txn is done, from the state that it saw: see
-    /// `TxnReply::fill`.
+    /// A placeholder for a range that is read after the txn, from the view that the txn saw.
+    /// `TxnReply::fill` replaces it.
     Late {
         revision: i64,
     },
-    /// A delete of a range whose previous pairs are read the same way.
+    /// A placeholder for a range delete whose previous key-value pairs are read after the txn.
     LateDelete {
         revision: i64,
         deleted: i64,
@@ -68,14 +69,14 @@ pub struct TxnReply {
 }
 
 impl DeleteRangeReply {
-    /// Puts the previous pairs in their place, if they were left for later.
+    /// Adds the previous key-value pairs from `late`, if reading them was deferred.
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
         self.prev_kvs.extend(late.next().into_iter().flat_map(|range| range.kvs));
     }
 }
 
 impl TxnReply {
-    /// Puts late ranges' answers where they belong, in their order.
+    /// Replaces the placeholders, in order, with the results of the deferred range reads.
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
         for op in &mut self.replies {
             match op {
@@ -95,7 +96,7 @@ impl TxnReply {
     }
 }
 
-/// What an applied command answers, besides the header.
+/// The response to an applied command, without the header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Put(PutReply),
@@ -112,24 +113,24 @@ pub enum Reply {
     Alarm(Vec<(NodeId, AlarmKind)>),
     /// Users or roles were changed.
     Auth,
-    /// The token, empty for kinds that the asked member signs; and the users' revision that the
-    /// password must have been compared at.
+    /// A successful authentication. `token` is empty if the serving member signs the token itself.
+    /// The password must have been checked at `auth_revision`.
     Authenticated {
         token: String,
         auth_revision: u64,
     },
 }
 
-/// What an applied root command answers.
+/// The response to an applied root command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RootReply {
     Done,
-    /// The group of a keyspace that was created, or was there.
+    /// The group of a keyspace that was created or already existed.
     Keyspace(GroupId),
 }
 
 impl Reply {
-    /// Completes a reply with the answers of its late ranges, in their order.
+    /// Completes the reply with the results of its deferred range reads, in order.
     #[cfg(any(test, feature = "inside"))]
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
         match self {

@@ -1,5 +1,5 @@
-//! Requests in a few words, for a line of the log: what kind, which keys, how large. Never the
-//! values, and of long keys and long lists only the beginning.
+//! One-line summaries of requests for log output: their type, keys and size. Values are never
+//! included, and long keys and lists are truncated.
 
 use super::command::{AnyCommand, Command, RangeRequest, RequestOp, TxnRequest};
 use super::range::KeyRange;
@@ -26,7 +26,7 @@ fn range(range: &KeyRange) -> String {
     text
 }
 
-/// A read, as etcd's log shows it.
+/// Summarizes a range request in the format of etcd's log output.
 pub fn read(request: &RangeRequest) -> String {
     let mut text = range(&request.range);
     for (name, value) in [("limit", request.limit), ("revision", request.revision)] {
@@ -81,7 +81,7 @@ pub fn txn(txn: &TxnRequest) -> String {
     text
 }
 
-/// A command of the log.
+/// Summarizes a command from the Raft log.
 pub fn command(command: &AnyCommand) -> String {
     let name = command.name();
     let AnyCommand::Keyspace(command) = command else { return name.to_string() };

@@ -1,43 +1,47 @@
-//! The URLs that members listen at and advertise: a scheme, a host, a port, nothing else; or a
-//! socket's file (`unix://name` in the working directory, `unix:///path`).
+//! The URLs that members listen on and advertise. A URL has only a scheme, a host and a port, or
+//! names a Unix socket (`unix://name` in the working directory, or `unix:///path`).
 //!
-//! The text is kept as it was given, because etcd derives member ids from it.
+//! The text is kept as it was given, because etcd derives member IDs from it.
 
 use std::fmt;
 
+/// The scheme of a `Url`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
+    /// TCP without TLS.
     Http,
+    /// TCP with TLS.
     Https,
+    /// A Unix socket without TLS.
     Unix,
-    /// A socket's file, with certificates.
+    /// A Unix socket with TLS.
     Unixs,
 }
 
 impl Scheme {
-    /// Whether connections are made with certificates.
+    /// Returns whether connections use TLS.
     pub fn is_secure(self) -> bool {
         matches!(self, Scheme::Https | Scheme::Unixs)
     }
+    /// Returns whether the URL names a Unix socket.
     pub fn is_unix(self) -> bool {
         matches!(self, Scheme::Unix | Scheme::Unixs)
     }
 }
 
-/// A checked URL. Orders and compares by its text, as etcd's lists of URLs do.
+/// A validated URL. It is ordered and compared by its text, as in etcd's URL lists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url {
     text: String,
     scheme: Scheme,
-    /// Without the brackets of an IPv6 address; may be empty (`http://:2379`). The path of a
-    /// socket's file.
+    /// The host without IPv6 brackets, or the path of a Unix socket. May be empty (`http://:2379`).
     host: String,
-    /// 0 for a socket's file.
+    /// 0 for a Unix socket.
     port: u16,
 }
 
 impl Url {
-    /// Reads `http://host:port`. The error says what is wrong with it, in one line.
+    /// Parses a URL such as `http://host:port`. The error is a one-line message for the user.
     pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let (scheme, rest) = match text.split_once("://") {
@@ -62,21 +66,25 @@ impl Url {
         Ok(Url { text: text.to_string(), scheme, host: host.to_string(), port })
     }
 
+    /// Returns the URL as it was given, without surrounding whitespace.
     pub fn as_str(&self) -> &str {
         &self.text
     }
+    /// Returns the scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
+    /// Returns the host without IPv6 brackets, or the path of a Unix socket.
     pub fn host(&self) -> &str {
         &self.host
     }
+    /// Returns the port, or 0 for a Unix socket.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// `host:port`, with brackets around an IPv6 address: what a dialer or listener wants.
-    /// The path of a socket's file.
+    /// Returns the address to dial or listen on: `host:port` with brackets around an IPv6 address,
+    /// or the path of a Unix socket.
     pub fn authority(&self) -> String {
         if self.scheme.is_unix() {
             self.host.clone()
@@ -87,19 +95,19 @@ impl Url {
         }
     }
 
-    /// Where `io::Net` finds it: see `address_of`.
+    /// Returns the address in the form that `io::Net` expects (see `address_of`).
     pub fn address(&self) -> String {
         address_of(&self.text)
     }
 
-    /// Whether the host is "every address of this machine", which nobody else can dial.
+    /// Returns whether the host is the wildcard address, which other machines cannot dial.
     pub fn is_unspecified(&self) -> bool {
         matches!(self.host.as_str(), "0.0.0.0" | "::")
     }
 }
 
-/// A URL as the network takes it: `host:port` for plain TCP, everything else with its scheme
-/// (`https://host:port`, `unix://path`). Takes what was never checked as it is.
+/// Converts a URL to the form that `io::Net` expects: `host:port` for plain TCP, and otherwise with
+/// the scheme (`https://host:port`, `unix://path`). The URL is not validated.
 pub fn address_of(url: &str) -> String {
     if url.starts_with("unix") {
         return url.to_string();
@@ -119,7 +127,7 @@ fn split_authority(text: &str) -> Option<(&str, u16)> {
         None if host.contains([':', ']']) => return None,
         None => host,
     };
-    // `u16::from_str` takes a leading plus, which is no port.
+    // `u16::from_str` accepts a leading plus sign, which is not valid in a port.
     if !port.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }

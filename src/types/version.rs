@@ -1,25 +1,27 @@
-//! What this build calls itself, towards people and towards etcd's clients.
+//! The version numbers that this build reports to users and to etcd's clients.
 
-/// The etcd release whose API and behaviour this is; clients read it from Status and /version.
+/// The etcd release whose API and behaviour Quorate implements. Clients read it from Status and
+/// /version.
 pub const ETCD_VERSION: &str = "3.6.14";
-/// The cluster version that goes with it: major and minor alone count.
+/// The etcd cluster version reported to clients. Only its major and minor parts matter.
 pub const CLUSTER_VERSION: &str = "3.6.0";
-/// The version of the stored data, as etcd's tools expect it beside the cluster version.
+/// The etcd storage version, which etcd's tools expect alongside the cluster version.
 pub const STORAGE_VERSION: &str = "3.6.0";
 /// The API version that tools print.
 pub const API_VERSION: &str = "3.6";
-/// Our own release.
+/// The Quorate release.
 pub const QUORATE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Which log commands, peer messages and disk formats a cluster may use. The members agree on it through the root
-/// group's log (`node::upgrade`). It is unrelated to `CLUSTER_VERSION`, which is what etcd's clients are told.
+/// Determines which log commands, peer messages and disk formats a cluster may use. The members
+/// agree on it through the root group's log (`node::upgrade`). It is unrelated to
+/// `CLUSTER_VERSION`, which is reported to etcd's clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
     /// Release 0.1, which does not know about cluster versions.
     pub const V1: ClusterVersion = ClusterVersion(1);
-    /// Release 0.2: the cluster version itself, in store format 5.
+    /// Release 0.2, which adds the cluster version itself and store format 5.
     pub const V2: ClusterVersion = ClusterVersion(2);
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V2;
