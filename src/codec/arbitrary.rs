@@ -1,4 +1,5 @@
-//! Strategies that make any value of the encoded types, for tests here and in other rooms.
+//! Proptest strategies that generate arbitrary values of the encoded types, for tests in this and
+//! other modules.
 
 use super::variants::Numbered;
 use crate::types::Revision;
@@ -26,7 +27,7 @@ pub fn bytes() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..40).prop_map(Bytes::from)
 }
 
-/// Numbers of every length.
+/// Generates numbers of every varint length.
 pub fn number() -> impl Strategy<Value = u64> {
     (any::<u64>(), 0_u32..64).prop_map(|(n, shift)| n >> shift)
 }

@@ -1,4 +1,4 @@
-//! Commands about users and roles: `tag | fields in the order of the variant`.
+//! Encoding of auth commands: `tag | the variant's fields in declaration order`.
 
 use super::command::{decode_range_of_keys, encode_range_of_keys};
 use super::reader::{DecodeError, Reader};
@@ -23,7 +23,7 @@ const ROLE_REVOKE_PERMISSION: u8 = 12;
 numbered!(PermissionKind { 0 => Read, 1 => Write, 2 => ReadWrite });
 
 pub(super) fn encode_auth(command: &AuthCommand, out: &mut BytesMut) {
-    let mut two = |tag: u8, first: &str, second: Option<&str>| {
+    let mut put_names = |tag: u8, first: &str, second: Option<&str>| {
         out.put_u8(tag);
         put_bytes(out, first.as_bytes());
         if let Some(second) = second {
@@ -34,31 +34,31 @@ pub(super) fn encode_auth(command: &AuthCommand, out: &mut BytesMut) {
         AuthCommand::Enable => out.put_u8(ENABLE),
         AuthCommand::Disable => out.put_u8(DISABLE),
         AuthCommand::Authenticate { user, token_prefix } => {
-            two(AUTHENTICATE, user, Some(token_prefix));
+            put_names(AUTHENTICATE, user, Some(token_prefix));
         }
         AuthCommand::UserAdd { user, password_hash } => {
-            two(USER_ADD, user, None);
+            put_names(USER_ADD, user, None);
             put_bool(out, password_hash.is_some());
             if let Some(hash) = password_hash {
                 put_bytes(out, hash);
             }
         }
-        AuthCommand::UserDelete { user } => two(USER_DELETE, user, None),
+        AuthCommand::UserDelete { user } => put_names(USER_DELETE, user, None),
         AuthCommand::UserChangePassword { user, password_hash } => {
-            two(USER_CHANGE_PASSWORD, user, None);
+            put_names(USER_CHANGE_PASSWORD, user, None);
             put_bytes(out, password_hash);
         }
-        AuthCommand::UserGrantRole { user, role } => two(USER_GRANT_ROLE, user, Some(role)),
-        AuthCommand::UserRevokeRole { user, role } => two(USER_REVOKE_ROLE, user, Some(role)),
-        AuthCommand::RoleAdd { role } => two(ROLE_ADD, role, None),
-        AuthCommand::RoleDelete { role } => two(ROLE_DELETE, role, None),
+        AuthCommand::UserGrantRole { user, role } => put_names(USER_GRANT_ROLE, user, Some(role)),
+        AuthCommand::UserRevokeRole { user, role } => put_names(USER_REVOKE_ROLE, user, Some(role)),
+        AuthCommand::RoleAdd { role } => put_names(ROLE_ADD, role, None),
+        AuthCommand::RoleDelete { role } => put_names(ROLE_DELETE, role, None),
         AuthCommand::RoleGrantPermission { role, permission } => {
-            two(ROLE_GRANT_PERMISSION, role, None);
+            put_names(ROLE_GRANT_PERMISSION, role, None);
             out.put_u8(permission.kind.number());
             encode_range_of_keys(&permission.range, out);
         }
         AuthCommand::RoleRevokePermission { role, range } => {
-            two(ROLE_REVOKE_PERMISSION, role, None);
+            put_names(ROLE_REVOKE_PERMISSION, role, None);
             encode_range_of_keys(range, out);
         }
     }

@@ -1,6 +1,6 @@
-//! CRC-32 (IEEE), the checksum of frames, log records and pages.
+//! CRC-32 (IEEE), the checksum of frames, WAL records and pages.
 
-/// The checksum of one run of bytes.
+/// Returns the CRC-32 of `bytes`.
 pub fn crc32(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes)
 }

@@ -1,10 +1,11 @@
-//! Proposals: the payload of a log entry of kind `Command`.
+//! Encoding of proposals, the payload of a log entry of kind `Command`.
 //!
-//! `format (1) | origin u64 | seq | command tag | fields in the order of the struct`
+//! `format (1) | origin u64 | seq | command tag | fields in declaration order`
 //!
-//! A proposal that somebody asked for has format 2 and `user | auth revision` before the command.
+//! A proposal with an authenticated caller has format 2, and `user | auth revision` before the
+//! command.
 //!
-//! Whoever proposes checks a txn's depth before it encodes (`limits::TXN_DEPTH_MAX`); decoding
+//! The proposer checks a txn's depth before encoding it (`limits::TXN_DEPTH_MAX`). The decoder
 //! checks again, because the bytes may come from a peer or a disk.
 
 use super::auth::{decode_auth, encode_auth};
@@ -28,7 +29,7 @@ use crate::types::{
 use bytes::{BufMut, Bytes, BytesMut};
 
 const FORMAT: u8 = 1;
-/// With the caller in front of the command.
+/// The format in which the caller precedes the command.
 const FORMAT_WITH_CALLER: u8 = 2;
 
 const PUT: u8 = 1;
@@ -53,19 +54,20 @@ const PLACE: u8 = 21;
 const CREATE_TO_LOAD_WITH_ID: u8 = 22;
 const SET_CLUSTER_VERSION: u8 = 23;
 
-// When a keyspace is destroyed.
+// Tags for the `only_in` condition of `DestroyKeyspace`.
 const IN_ANY_PHASE: u8 = 0;
 const IF_DELETED: u8 = 1;
 const IN_PHASE: u8 = 2;
 
-/// Who speaks of a lease.
+/// Tag of a lease command without a `LeaseLeader`.
 const NO_LEADER: u8 = 0;
-/// From before leaders said what they had applied: taken as having known every lease.
-const LEADER_OF_OLD: u8 = 1;
+/// Tag of a legacy `LeaseLeader` without an applied index. It decodes as `ALL`, as if the leader
+/// knew every lease.
+const LEADER_LEGACY: u8 = 1;
 const LEADER: u8 = 2;
 const ALL: LogIndex = LogIndex(u64::MAX);
 
-/// Tags of operations inside a txn; the first three are those of the commands.
+/// Tag of a range inside a txn. The other operations use the tags of the corresponding commands.
 const OP_RANGE: u8 = 4;
 
 numbered!(SortOrder { 0 => None, 1 => Ascend, 2 => Descend });
@@ -73,10 +75,11 @@ numbered!(SortTarget { 0 => Key, 1 => Version, 2 => Create, 3 => Mod, 4 => Value
 numbered!(CompareResult { 0 => Equal, 1 => Greater, 2 => Less, 3 => NotEqual });
 numbered!(AlarmAction { 0 => Get, 1 => Activate, 2 => Deactivate });
 
-/// The least that one of each takes, for checking counts.
+/// Minimum encoded sizes of a compare and of an operation, for validating list lengths.
 const COMPARE_BYTES_MIN: usize = 4;
 const OP_BYTES_MIN: usize = 4;
 
+/// Encodes a proposal as the data of a log entry.
 pub fn encode_proposal(proposal: &Proposal) -> Bytes {
     let mut out = BytesMut::with_capacity(64 + payload_bytes(&proposal.command));
     out.put_u8(if proposal.caller.is_some() { FORMAT_WITH_CALLER } else { FORMAT });
@@ -93,7 +96,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Bytes {
     out.freeze()
 }
 
-/// Reads back what `encode_proposal` wrote; values share `bytes`.
+/// Decodes what `encode_proposal` wrote. Keys and values share the memory of `bytes`.
 pub fn decode_proposal(bytes: &Bytes) -> Result<Proposal, DecodeError> {
     let r = &mut Reader::new(bytes);
     let (format, id) = decode_head(r)?;
@@ -112,7 +115,7 @@ pub fn decode_proposal(bytes: &Bytes) -> Result<Proposal, DecodeError> {
     Ok(Proposal { id, caller, command })
 }
 
-/// Only whose proposal it is, for finding its waiter without decoding the command.
+/// Decodes only a proposal's request ID, to find its waiter without decoding the command.
 pub fn decode_request_id(bytes: &Bytes) -> Result<RequestId, DecodeError> {
     Ok(decode_head(&mut Reader::new(bytes))?.1)
 }
@@ -127,7 +130,8 @@ fn decode_head(r: &mut Reader<'_>) -> Result<(u8, RequestId), DecodeError> {
     Ok((format, id))
 }
 
-/// What the large parts of the common commands take, so that encoding allocates once.
+/// Estimates the size of a command's keys and values, so that encoding a common command allocates
+/// only once.
 fn payload_bytes(command: &AnyCommand) -> usize {
     let AnyCommand::Keyspace(command) = command else { return 192 };
     match command {
@@ -137,6 +141,7 @@ fn payload_bytes(command: &AnyCommand) -> usize {
     }
 }
 
+/// Appends a keyspace command, starting with its tag.
 pub fn encode_command(command: &Command, out: &mut BytesMut) {
     match command {
         Command::Put(put) => encode_put(put, out),
@@ -185,7 +190,7 @@ fn encode_lease_leader(leader: Option<LeaseLeader>, out: &mut BytesMut) {
     let Some(LeaseLeader { term, applied }) = leader else {
         return out.put_u8(NO_LEADER);
     };
-    out.put_u8(if applied == ALL { LEADER_OF_OLD } else { LEADER });
+    out.put_u8(if applied == ALL { LEADER_LEGACY } else { LEADER });
     put_varint(out, term.0);
     if applied != ALL {
         put_varint(out, applied.0);
@@ -194,23 +199,23 @@ fn encode_lease_leader(leader: Option<LeaseLeader>, out: &mut BytesMut) {
 
 fn decode_lease_leader(r: &mut Reader<'_>) -> Result<Option<LeaseLeader>, DecodeError> {
     let unknown = r.error("lease command origin");
-    let known = r.u8("leader flag")?;
-    if known == NO_LEADER {
+    let tag = r.u8("leader flag")?;
+    if tag == NO_LEADER {
         return Ok(None);
     }
     let term = Term(r.varint("leader term")?);
-    let applied = match known {
-        LEADER_OF_OLD => ALL,
+    let applied = match tag {
+        LEADER_LEGACY => ALL,
         LEADER => LogIndex(r.varint("leader applied")?),
         _ => return Err(unknown),
     };
-    if (applied == ALL) != (known == LEADER_OF_OLD) {
+    if (applied == ALL) != (tag == LEADER_LEGACY) {
         return Err(unknown);
     }
     Ok(Some(LeaseLeader { term, applied }))
 }
 
-/// `None` for a tag that no command of a keyspace has.
+/// Decodes a keyspace command. Returns `None` if `tag` does not belong to one.
 fn decode_command(tag: u8, r: &mut Reader<'_>) -> Result<Option<Command>, DecodeError> {
     Ok(Some(match tag {
         PUT => Command::Put(decode_put(r)?),
@@ -270,9 +275,9 @@ fn encode_root(command: &RootCommand, out: &mut BytesMut) {
             out.put_u8(LIMIT_KEYSPACE);
             put_varint(out, group.0);
             put_varint(out, limits.len() as u64);
-            for (limit, most) in limits {
+            for (limit, value) in limits {
                 out.put_u8(limit.number());
-                put_varint(out, *most);
+                put_varint(out, *value);
             }
         }
         RootCommand::ChangeKeyspace { group, quota_bytes, phase } => {
@@ -309,7 +314,7 @@ fn encode_root(command: &RootCommand, out: &mut BytesMut) {
     }
 }
 
-/// `None` for a tag that no command of the root has.
+/// Decodes a root command. Returns `None` if `tag` does not belong to one.
 fn decode_root(tag: u8, r: &mut Reader<'_>) -> Result<Option<RootCommand>, DecodeError> {
     Ok(Some(match tag {
         PUBLISH_MEMBER => RootCommand::PublishMember {
@@ -371,13 +376,13 @@ pub(super) fn decode_range_of_keys(r: &mut Reader<'_>) -> Result<KeyRange, Decod
     Ok(KeyRange { key: r.bytes("key")?, end: r.bytes("range end")? })
 }
 
-/// With its tag, as all that a txn may hold.
+/// Appends a put including its tag, like the encoders of all other txn operations.
 fn encode_put(put: &PutRequest, out: &mut BytesMut) {
     let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
     out.put_u8(PUT);
     put_bytes(out, key);
     put_bytes(out, value);
-    // Most puts have no lease: one byte instead of eight.
+    // Most puts have no lease, so a varint takes one byte instead of eight.
     put_varint(out, lease.0 as u64);
     out.put_u8(flags(&[*prev_kv, *ignore_value, *ignore_lease]));
 }
@@ -554,7 +559,7 @@ fn decode_alarm(r: &mut Reader<'_>) -> Result<AlarmRequest, DecodeError> {
     Ok(AlarmRequest { action, member, kind })
 }
 
-/// Up to eight booleans in a byte, the first the lowest bit.
+/// Packs up to eight booleans into a byte, with the first in the lowest bit.
 fn flags(bits: &[bool]) -> u8 {
     bits.iter().enumerate().fold(0, |byte, (i, bit)| byte | u8::from(*bit) << i)
 }

@@ -1,4 +1,4 @@
-//! A payload with its length and checksum around it, for streams.
+//! Framing for byte streams: each payload is preceded by its length and checksum.
 //!
 //! ```text
 //! 0        4        8
@@ -6,29 +6,31 @@
 //! | length | crc32  | payload           |   both u32, little-endian; crc32 of the payload
 //! +--------+--------+-------------------+
 //! ```
-//! An empty payload is not a frame: a stream of zeros would be full of them.
+//! An empty payload is invalid, because otherwise a run of zeros would parse as valid frames.
 
 use super::checksum::crc32;
 use super::reader::DecodeError;
 use bytes::{Buf, Bytes, BytesMut};
 
+/// Size of a frame's header: the length and the checksum.
 pub const FRAME_HEADER_BYTES: usize = 8;
 
-/// Appends a frame around a payload that is already encoded.
+/// Appends a frame that contains an already encoded payload.
 pub fn put_frame(out: &mut BytesMut, payload: &[u8]) {
     let start = begin_frame(out);
     out.extend_from_slice(payload);
     end_frame(out, start);
 }
 
-/// Leaves room for a header; what is appended until `end_frame` is the payload.
+/// Appends a blank header and returns its offset. Everything appended until `end_frame` is the
+/// payload.
 pub fn begin_frame(out: &mut BytesMut) -> usize {
     let start = out.len();
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
     start
 }
 
-/// Completes the frame begun at `start`.
+/// Fills in the header of the frame that begins at `start`.
 pub fn end_frame(out: &mut BytesMut, start: usize) {
     let payload = &out[start + FRAME_HEADER_BYTES..];
     assert!(!payload.is_empty(), "an empty frame");
@@ -38,8 +40,8 @@ pub fn end_frame(out: &mut BytesMut, start: usize) {
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Takes the first frame's payload off the front of what a stream has delivered so far. `None`
-/// means that more bytes are needed; an error, that no more of this stream can be understood.
+/// Removes the first frame from `buf` and returns its payload, or `None` if more bytes are needed.
+/// After an error, the rest of the stream cannot be parsed.
 pub fn split_frame(buf: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, DecodeError> {
     let Some(header) = buf.first_chunk::<FRAME_HEADER_BYTES>() else { return Ok(None) };
     let [l0, l1, l2, l3, c0, c1, c2, c3] = *header;
@@ -59,8 +61,8 @@ pub fn split_frame(buf: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>
     Ok(Some(payload))
 }
 
-/// How many bytes the frame at the front of `buf` still lacks, for reserving room; 0 when it is
-/// complete or its header is not there yet.
+/// Returns how many bytes the first frame in `buf` still lacks, so that the caller can reserve
+/// capacity. Returns 0 if the frame is complete or its header is incomplete.
 pub fn frame_bytes_missing(buf: &[u8]) -> usize {
     let Some([l0, l1, l2, l3, ..]) = buf.first_chunk::<FRAME_HEADER_BYTES>() else { return 0 };
     let len = u32::from_le_bytes([*l0, *l1, *l2, *l3]) as usize;

@@ -1,8 +1,8 @@
-//! What is agreed on about a keyspace.
+//! Encoding of a keyspace's replicated settings.
 //!
 //! `name | quota varint | phase u8 | count and limits, varints`
 //!
-//! Rows from before there were limits end after the phase.
+//! Legacy records without limits end after the phase.
 
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
@@ -17,15 +17,17 @@ numbered!(Limit {
     5 => HistoryMs, 6 => HistoryRevisions
 });
 
+/// Appends a keyspace's settings.
 pub fn encode_keyspace(info: &KeyspaceInfo, out: &mut BytesMut) {
     let KeyspaceInfo { name, quota_bytes, phase, limits } = info;
     put_bytes(out, name.as_bytes());
     put_varint(out, *quota_bytes);
     out.put_u8(phase.number());
     put_varint(out, limits.all().len() as u64);
-    limits.all().iter().for_each(|most| put_varint(out, *most));
+    limits.all().iter().for_each(|value| put_varint(out, *value));
 }
 
+/// Decodes what `encode_keyspace` wrote, or a legacy record without limits.
 pub fn decode_keyspace(r: &mut Reader<'_>) -> Result<KeyspaceInfo, DecodeError> {
     Ok(KeyspaceInfo {
         name: r.string("keyspace's name")?,
@@ -35,12 +37,13 @@ pub fn decode_keyspace(r: &mut Reader<'_>) -> Result<KeyspaceInfo, DecodeError> 
     })
 }
 
-/// 0 without a load, 1 for one without an id, or 2 and the id.
+/// Appends an optional `LoadId`: 0 for `None`, 1 for `LoadId(0)`, or 2 followed by the ID.
 pub fn encode_load(load: Option<LoadId>, out: &mut BytesMut) {
     out.put_u8(load.map_or(0, |id| 1 + u8::from(id.0 > 0)));
     load.iter().filter(|id| id.0 > 0).for_each(|id| put_varint(out, id.0));
 }
 
+/// Decodes what `encode_load` wrote.
 pub fn decode_load(r: &mut Reader<'_>) -> Result<Option<LoadId>, DecodeError> {
     match r.u8("kind of load")? {
         0 => Ok(None),
@@ -57,8 +60,8 @@ pub(super) fn decode_load_id(r: &mut Reader<'_>) -> Result<LoadId, DecodeError> 
 fn decode_limits(r: &mut Reader<'_>) -> Result<Limits, DecodeError> {
     let mut all = Limits::default().all();
     if r.remaining() > 0 {
-        let said = r.list(1, "keyspace's limits", |r| r.varint("a limit"))?;
-        all.iter_mut().zip(said).for_each(|(most, said)| *most = said);
+        let stored = r.list(1, "keyspace's limits", |r| r.varint("a limit"))?;
+        all.iter_mut().zip(stored).for_each(|(value, stored)| *value = stored);
     }
     Ok(Limits::of_all(all))
 }

@@ -1,4 +1,5 @@
-//! A piece of a backup: its fields in the order of the structs, each list after its length.
+//! Encoding of a backup chunk: its fields in declaration order, with each list preceded by its
+//! length.
 
 use super::reader::{DecodeError, Reader};
 use super::varint::{put_bool, put_bytes, put_varint, put_zigzag};
@@ -6,6 +7,7 @@ use crate::types::load::{End, Piece, Version};
 use crate::types::{LeaseId, Revision};
 use bytes::BytesMut;
 
+/// Appends a backup chunk.
 pub fn encode_piece(Piece { number, versions, leases, end }: &Piece, out: &mut BytesMut) {
     put_varint(out, *number);
     put_varint(out, versions.len() as u64);
@@ -34,6 +36,7 @@ pub fn encode_piece(Piece { number, versions, leases, end }: &Piece, out: &mut B
     }
 }
 
+/// Decodes what `encode_piece` wrote.
 pub fn decode_piece(r: &mut Reader<'_>) -> Result<Piece, DecodeError> {
     Ok(Piece {
         number: r.varint("chunk number")?,

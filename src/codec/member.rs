@@ -1,4 +1,4 @@
-//! One row of the membership.
+//! Encoding of one member record.
 //!
 //! `id u64 | name | peer URLs | client URLs | is_learner | incarnation? u64`
 
@@ -7,6 +7,7 @@ use super::varint::{put_bool, put_bytes, put_strings};
 use crate::types::{Incarnation, Member, NodeId};
 use bytes::{BufMut, BytesMut};
 
+/// Appends a member record.
 pub fn encode_member(member: &Member, out: &mut BytesMut) {
     let Member { id, name, peer_urls, client_urls, is_learner, incarnation } = member;
     out.put_u64_le(id.0);
@@ -20,6 +21,7 @@ pub fn encode_member(member: &Member, out: &mut BytesMut) {
     }
 }
 
+/// Decodes what `encode_member` wrote.
 pub fn decode_member(r: &mut Reader<'_>) -> Result<Member, DecodeError> {
     Ok(Member {
         id: NodeId(r.u64_le("member id")?),

@@ -1,17 +1,18 @@
-//! Bytes <-> values, by hand, so that a layout on disk or between peers changes only on purpose.
+//! The binary encoding for disk and peer traffic. It is written by hand, so that a format changes
+//! only on purpose.
 //!
-//! Every decode is a total function: any bytes give a value or a `DecodeError` that says what was
-//! expected and where; nothing panics, and nothing is allocated before the bytes that would fill
-//! it are known to be there. A value has exactly one encoding (varints are minimal, booleans are
-//! 0 or 1, lists of node ids are sorted), so what decodes encodes to the same bytes again.
-//! Byte strings are slices of the buffer they came in: decoding copies no payload.
+//! Decoders accept any input: they return a value, or a `DecodeError` that says what was expected
+//! and where. They never panic, and allocate only after checking that the input is long enough.
+//! Each value has exactly one encoding (varints are minimal, booleans are 0 or 1, and lists of node
+//! IDs are sorted), so a decoded value encodes to the same bytes again. Byte strings are slices of
+//! the input buffer, so decoding copies no payload.
 //!
-//! Building blocks: unsigned numbers are LEB128 varints (`varint`), signed ones zigzag varints,
-//! random 64-bit ids 8 bytes little-endian, byte strings and lists their length or count and then
-//! the contents. `frame` puts length and checksum around a payload. Which number means which
-//! variant is in `command`, `auth`, `raft`, `keyspace` and `member`; numbers are never given a second meaning.
+//! Unsigned numbers are LEB128 varints (`varint`), signed numbers are zigzag varints, and random
+//! 64-bit IDs are 8 bytes, little-endian. Byte strings and lists are preceded by their length.
+//! `frame` adds a length and a checksum to a payload. The tags of enum variants are defined in
+//! `command`, `auth`, `raft`, `keyspace` and `placement`, and are never reused.
 //!
-//! It does not know files, sockets, or when anything is sent.
+//! This module does no I/O.
 
 #[cfg(test)]
 pub mod arbitrary;

@@ -1,5 +1,5 @@
-//! Placements, sites and their commands: the fields in the order of their types, numbers as varints, a set of
-//! members as its count and its ids.
+//! Encoding of placements, sites and placement commands. Fields are in declaration order, numbers
+//! are varints, and a set of members is a count followed by the IDs.
 
 use super::keyspace::{decode_load, encode_load};
 use super::reader::{DecodeError, Reader};
@@ -18,11 +18,13 @@ fn put_numbers(out: &mut BytesMut, numbers: &[u64]) {
     numbers.iter().for_each(|number| put_varint(out, *number));
 }
 
+/// Appends a set of members.
 pub fn encode_members(members: &Members, out: &mut BytesMut) {
     put_varint(out, members.len() as u64);
     members.iter().for_each(|id| put_varint(out, id.0));
 }
 
+/// Decodes what `encode_members` wrote.
 pub fn decode_members(r: &mut Reader<'_>) -> Result<Members, DecodeError> {
     Ok(r.list(1, "members", member)?.into_iter().collect())
 }
@@ -39,20 +41,21 @@ fn weight(r: &mut Reader<'_>) -> Result<u16, DecodeError> {
     r.varint("weight")?.try_into().map_err(|_| r.error("a weight of 16 bits"))
 }
 
-/// Nothing may follow it.
-pub fn encode_placement(it: &Placement, out: &mut BytesMut) {
-    put_varint(out, it.copies);
-    [&it.pins, &it.homes, &it.target].into_iter().for_each(|set| encode_members(set, out));
-    out.put_u8(it.reason.number());
-    [&it.holders, &it.natives].into_iter().for_each(|set| encode_members(set, out));
-    put_varint(out, it.left.len() as u64);
-    it.left.iter().for_each(|(id, at)| put_numbers(out, &[id.0, at.0]));
-    put_numbers(out, &[it.moves, it.mover.0, it.cleared.0.0, it.cleared.1.0]);
-    if it.weight > 0 {
-        put_varint(out, it.weight.into());
+/// Appends a placement. It must be the last item in its buffer, because a weight of 0 is omitted.
+pub fn encode_placement(placement: &Placement, out: &mut BytesMut) {
+    put_varint(out, placement.copies);
+    [&placement.pins, &placement.homes, &placement.target].into_iter().for_each(|set| encode_members(set, out));
+    out.put_u8(placement.reason.number());
+    [&placement.holders, &placement.natives].into_iter().for_each(|set| encode_members(set, out));
+    put_varint(out, placement.left.len() as u64);
+    placement.left.iter().for_each(|(id, at)| put_numbers(out, &[id.0, at.0]));
+    put_numbers(out, &[placement.moves, placement.mover.0, placement.cleared.0.0, placement.cleared.1.0]);
+    if placement.weight > 0 {
+        put_varint(out, placement.weight.into());
     }
 }
 
+/// Decodes what `encode_placement` wrote.
 pub fn decode_placement(r: &mut Reader<'_>) -> Result<Placement, DecodeError> {
     Ok(Placement {
         copies: r.varint("copies")?,
@@ -73,16 +76,19 @@ pub fn decode_placement(r: &mut Reader<'_>) -> Result<Placement, DecodeError> {
     })
 }
 
+/// Appends a member's placement attributes.
 pub fn encode_site(site: &Site, out: &mut BytesMut) {
     put_bytes(out, site.zone.as_bytes());
     put_bool(out, site.is_drained);
     put_bool(out, site.is_full);
 }
 
+/// Decodes what `encode_site` wrote.
 pub fn decode_site(r: &mut Reader<'_>) -> Result<Site, DecodeError> {
     Ok(Site { zone: r.string("zone")?, is_drained: r.bool("drained")?, is_full: r.bool("full")? })
 }
 
+/// Appends a placement command, starting with its tag.
 pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
     match command {
         PlaceCommand::Create { name, quota_bytes, load, copies, away } => {
@@ -124,6 +130,7 @@ pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
     }
 }
 
+/// Decodes what `encode_place` wrote.
 pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
     let group = |r: &mut Reader<'_>| r.varint("group id").map(GroupId);
     Ok(match r.varint("placement command")? {

@@ -1,7 +1,7 @@
-//! What Raft keeps and sends: configurations, entries, messages.
+//! Encoding of Raft's configurations, entries and messages.
 //!
-//! Messages are not framed here: a transport frame carries many of them, the log's records have a
-//! frame of their own.
+//! Nothing is framed here: one transport frame carries many messages, and WAL records have their
+//! own framing.
 
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
@@ -12,12 +12,12 @@ use crate::types::{
 };
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The least that an encoded entry takes: kind, term, index, length.
+/// Minimum size of an encoded entry: kind, term, index and length.
 const ENTRY_BYTES_MIN: usize = 4;
-/// The least that an encoded message takes: group, from, to, term, tag.
+/// Minimum size of an encoded message: group, from, to, term and tag.
 pub const MESSAGE_BYTES_MIN: usize = 19;
 
-// Also in the records of the log on disk.
+// WAL records use these entry kind numbers too.
 numbered!(EntryKind { 0 => Empty, 1 => Command, 2 => ConfChange });
 numbered!(ConfChangeKind { 0 => AddVoter, 1 => AddLearner, 2 => Remove });
 
@@ -33,6 +33,7 @@ fn node(r: &mut Reader<'_>, what: &'static str) -> Result<NodeId, DecodeError> {
     r.u64_le(what).map(NodeId)
 }
 
+/// Appends a group configuration.
 pub fn encode_conf_state(conf: &ConfState, out: &mut BytesMut) {
     let ConfState { voters, learners, voters_outgoing, learners_next, auto_leave } = conf;
     for list in [voters, learners, voters_outgoing, learners_next] {
@@ -44,6 +45,7 @@ pub fn encode_conf_state(conf: &ConfState, out: &mut BytesMut) {
     put_bool(out, *auto_leave);
 }
 
+/// Decodes what `encode_conf_state` wrote, and rejects lists that are not strictly ascending.
 pub fn decode_conf_state(r: &mut Reader<'_>) -> Result<ConfState, DecodeError> {
     let mut list = |what| {
         let unsorted = r.error("sorted list of nodes");
@@ -59,7 +61,7 @@ pub fn decode_conf_state(r: &mut Reader<'_>) -> Result<ConfState, DecodeError> {
     })
 }
 
-/// The data of an entry of kind `ConfChange`.
+/// Encodes a configuration change as the data of a log entry of kind `ConfChange`.
 pub fn encode_conf_change(change: &ConfChange) -> Bytes {
     let ConfChange { changes, joint, auto_leave, context } = change;
     let mut out = BytesMut::with_capacity(16 + 9 * changes.len() + context.len());
@@ -74,6 +76,7 @@ pub fn encode_conf_change(change: &ConfChange) -> Bytes {
     out.freeze()
 }
 
+/// Decodes what `encode_conf_change` wrote.
 pub fn decode_conf_change(bytes: &Bytes) -> Result<ConfChange, DecodeError> {
     let r = &mut Reader::new(bytes);
     let change = ConfChange {
@@ -89,12 +92,14 @@ pub fn decode_conf_change(bytes: &Bytes) -> Result<ConfChange, DecodeError> {
     Ok(change)
 }
 
+/// Appends a Raft snapshot's index, term and configuration.
 pub fn encode_snapshot_meta(meta: &SnapshotMeta, out: &mut BytesMut) {
     put_varint(out, meta.index.0);
     put_varint(out, meta.term.0);
     encode_conf_state(&meta.conf, out);
 }
 
+/// Decodes what `encode_snapshot_meta` wrote.
 pub fn decode_snapshot_meta(r: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
     Ok(SnapshotMeta {
         index: index(r, "snapshot index")?,
@@ -103,7 +108,8 @@ pub fn decode_snapshot_meta(r: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeEr
     })
 }
 
-/// `kind | term | index | data`, the data last so that a writer can leave it where it is.
+/// Appends an entry: `kind | term | index | data`. The data comes last, so that a writer can avoid
+/// copying it.
 pub fn encode_entry(entry: &Entry, out: &mut BytesMut) {
     out.put_u8(entry.kind.number());
     put_varint(out, entry.term.0);
@@ -111,12 +117,13 @@ pub fn encode_entry(entry: &Entry, out: &mut BytesMut) {
     put_bytes(out, &entry.data);
 }
 
-/// How many bytes `encode_entry` writes.
+/// Returns the number of bytes that `encode_entry` writes.
 pub fn entry_bytes(entry: &Entry) -> usize {
     let data = entry.data.len();
     1 + varint_len(entry.term.0) + varint_len(entry.index.0) + varint_len(data as u64) + data
 }
 
+/// Decodes what `encode_entry` wrote.
 pub fn decode_entry(r: &mut Reader<'_>) -> Result<Entry, DecodeError> {
     Ok(Entry {
         kind: r.variant("entry kind", "known entry kind")?,
@@ -126,7 +133,7 @@ pub fn decode_entry(r: &mut Reader<'_>) -> Result<Entry, DecodeError> {
     })
 }
 
-/// `group | from u64 | to u64 | term | tag | fields of the body`
+/// Appends a Raft message: `group | from u64 | to u64 | term | tag | fields of the body`.
 pub fn encode_message(message: &Message, out: &mut BytesMut) {
     let Message { group, from, to, term, body } = message;
     put_varint(out, group.0);
@@ -216,6 +223,7 @@ pub fn encode_message(message: &Message, out: &mut BytesMut) {
     }
 }
 
+/// Decodes what `encode_message` wrote.
 pub fn decode_message(r: &mut Reader<'_>) -> Result<Message, DecodeError> {
     let group = GroupId(r.varint("group")?);
     let (from, to) = (node(r, "sender")?, node(r, "receiver")?);

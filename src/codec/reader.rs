@@ -1,22 +1,25 @@
-//! A position in a buffer, and what can be read from there.
+//! A cursor that decodes primitive values from a buffer.
 
 use super::variants::Numbered;
 use super::varint::{split_varint, unzigzag};
 use bytes::Bytes;
 
-/// Bytes that are not what they should be: what was expected, and where in the buffer.
+/// The input is malformed or truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid data at byte {offset}: expected {what}")]
 pub struct DecodeError {
+    /// What the decoder expected.
     pub what: &'static str,
+    /// The byte offset in the buffer at which decoding failed.
     pub offset: usize,
 }
 
-/// Elements that a list reserves room for before the first one has been read. A count may
-/// promise more than the buffer can hold of decoded size.
+/// Maximum number of list elements to allocate before decoding any. Decoded elements can be much
+/// larger than encoded ones, so even a count that fits the buffer could allocate too much.
 const RESERVE_MAX: usize = 1024;
 
-/// Reads a buffer from front to back. A failed read does not move it.
+/// Reads a buffer from front to back. A failed read of a primitive value does not advance the
+/// position. Each method's `what` argument describes the expected value for the error.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     buf: &'a Bytes,
@@ -24,30 +27,32 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Creates a reader at the start of `buf`.
     pub fn new(buf: &'a Bytes) -> Reader<'a> {
         Reader { buf, at: 0 }
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes read so far.
     pub fn offset(&self) -> usize {
         self.at
     }
 
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.buf.len() - self.at
     }
 
-    /// An error at the present position.
+    /// Creates an error at the current position.
     pub fn error(&self, what: &'static str) -> DecodeError {
         DecodeError { what, offset: self.at }
     }
 
-    /// All must have been read: trailing bytes are somebody else's format.
+    /// Fails if any bytes are unread, because trailing bytes indicate a different format.
     pub fn finish(&self) -> Result<(), DecodeError> {
         if self.remaining() == 0 { Ok(()) } else { Err(self.error("end")) }
     }
 
-    /// The next `n` bytes, shared with the buffer.
+    /// Reads the next `n` bytes without copying them.
     pub fn raw(&mut self, n: usize, what: &'static str) -> Result<Bytes, DecodeError> {
         if n > self.remaining() {
             return Err(self.error(what));
@@ -63,18 +68,22 @@ impl<'a> Reader<'a> {
         Ok(array)
     }
 
+    /// Reads one byte.
     pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
         Ok(self.array::<1>(what)?[0])
     }
 
+    /// Reads a little-endian `u32`.
     pub fn u32_le(&mut self, what: &'static str) -> Result<u32, DecodeError> {
         self.array(what).map(u32::from_le_bytes)
     }
 
+    /// Reads a little-endian `u64`.
     pub fn u64_le(&mut self, what: &'static str) -> Result<u64, DecodeError> {
         self.array(what).map(u64::from_le_bytes)
     }
 
+    /// Reads a byte that must be 0 or 1.
     pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
         let error = self.error(what);
         match self.u8(what)? {
@@ -87,17 +96,20 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads an unsigned varint.
     pub fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
         let (value, len) = split_varint(&self.buf[self.at..]).ok_or(self.error(what))?;
         self.at += len;
         Ok(value)
     }
 
+    /// Reads a signed, zigzag-encoded varint.
     pub fn zigzag(&mut self, what: &'static str) -> Result<i64, DecodeError> {
         self.varint(what).map(unzigzag)
     }
 
-    /// A variant by its number. `known` is missed where no variant has it.
+    /// Reads a one-byte enum tag. If no variant has that tag, the error says that `known` was
+    /// expected.
     pub fn variant<T: Numbered>(
         &mut self,
         what: &'static str,
@@ -107,7 +119,7 @@ impl<'a> Reader<'a> {
         T::of_number(self.u8(what)?).ok_or(unknown)
     }
 
-    /// A length and then that many bytes, shared with the buffer.
+    /// Reads a length-prefixed byte string without copying it.
     pub fn bytes(&mut self, what: &'static str) -> Result<Bytes, DecodeError> {
         let start = self.at;
         let len = self.varint(what)?;
@@ -118,6 +130,7 @@ impl<'a> Reader<'a> {
         self.raw(len as usize, what)
     }
 
+    /// Reads a length-prefixed UTF-8 string.
     pub fn string(&mut self, what: &'static str) -> Result<String, DecodeError> {
         let start = self.at;
         let bytes = self.bytes(what)?;
@@ -130,7 +143,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A count of elements of which each takes at least `bytes_min` bytes (at least 1).
+    /// Reads an element count, and checks that the rest of the buffer can hold that many elements
+    /// of at least `bytes_min` bytes (and at least 1 byte) each.
     pub fn count(&mut self, bytes_min: usize, what: &'static str) -> Result<usize, DecodeError> {
         let start = self.at;
         let count = self.varint(what)?;
@@ -141,7 +155,7 @@ impl<'a> Reader<'a> {
         Ok(count as usize)
     }
 
-    /// A count and then each element.
+    /// Reads a count and then that many elements, each of at least `bytes_min` bytes.
     pub fn list<T>(
         &mut self,
         bytes_min: usize,
@@ -156,7 +170,7 @@ impl<'a> Reader<'a> {
         Ok(list)
     }
 
-    /// 0, or 1 and then the value.
+    /// Reads an optional value: 0 for `None`, or 1 followed by the value.
     pub fn option<T>(
         &mut self,
         what: &'static str,

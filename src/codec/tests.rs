@@ -27,7 +27,7 @@ fn decoded<T>(
     Ok(value)
 }
 
-/// What encodes must decode to itself, and no prefix of it to anything.
+/// Checks that `value` survives encoding and decoding, and that no prefix of its encoding decodes.
 fn round_trip<T: PartialEq + std::fmt::Debug>(
     value: &T,
     encode: impl Fn(&T, &mut BytesMut),
@@ -41,7 +41,7 @@ fn round_trip<T: PartialEq + std::fmt::Debug>(
     Ok(())
 }
 
-/// If garbage happens to decode, the value must encode to the same garbage.
+/// Checks that, if `bytes` decodes at all, the value encodes to the same bytes.
 fn canonical<T>(
     bytes: &Bytes,
     encode: impl Fn(&T, &mut BytesMut),
@@ -53,7 +53,8 @@ fn canonical<T>(
     Ok(())
 }
 
-/// An encoded value with a few bytes changed: garbage that gets further than noise does.
+/// Changes a few bytes of an encoded value. The result gets further into a decoder than random
+/// bytes do.
 fn damaged(bytes: Bytes, changes: &[(usize, u8)]) -> Bytes {
     let mut bytes = bytes.to_vec();
     for (at, value) in changes {
@@ -238,7 +239,7 @@ fn an_expiry_from_before_leaders_said_what_they_had_applied_is_understood() {
         }
         .into(),
     };
-    // Then it ended in `1 | term`; now in `2 | term | applied`.
+    // The legacy encoding ends in `1 | term`, and the current one in `2 | term | applied`.
     let now = encode_proposal(&expiry(9));
     let (rest, end) = now.split_at(now.len() - 3);
     assert_eq!(end, [2, 3, 9]);

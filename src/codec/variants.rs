@@ -1,14 +1,17 @@
-//! Variants without fields, each as one byte: one table serves both directions.
+//! One-byte encoding of fieldless enums. One table defines both encoding and decoding.
 
-/// One of a few values that have a number each.
+/// A fieldless enum whose variants each have a one-byte tag.
 pub trait Numbered: Copy + 'static {
+    /// All variants.
     #[cfg(test)]
     const ALL: &'static [Self];
+    /// Returns this variant's tag.
     fn number(self) -> u8;
+    /// Returns the variant with this tag, if there is one.
     fn of_number(number: u8) -> Option<Self>;
 }
 
-/// `numbered!(Kind { 0 => This, 1 => That });`
+/// Implements `Numbered` from a table: `numbered!(Kind { 0 => This, 1 => That });`
 macro_rules! numbered {
     ($name:ident { $($number:literal => $variant:ident),+ $(,)? }) => {
         impl $crate::codec::variants::Numbered for $name {

@@ -1,12 +1,13 @@
-//! Numbers of variable length: LEB128, seven bits a byte, lowest first, the top bit set on all
-//! but the last byte. Signed numbers are zigzagged first (0, -1, 1, -2 ...), so that small ones
-//! are short on both sides of zero. Only the shortest form of a number is accepted.
+//! Variable-length integers in LEB128: seven bits per byte, least significant first, with the top
+//! bit set on all but the last byte. Signed numbers are zigzag-encoded first (0, -1, 1, -2 ...), so
+//! that small negative numbers are short too. Only the shortest form of a number is accepted.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The longest form: 64 bits in sevens.
+/// Maximum length of a varint: 64 bits at seven bits per byte.
 pub const VARINT_BYTES_MAX: usize = 10;
 
+/// Appends an unsigned varint.
 pub fn put_varint(out: &mut BytesMut, mut value: u64) {
     while value >= 0x80 {
         out.put_u8(value as u8 | 0x80);
@@ -15,48 +16,52 @@ pub fn put_varint(out: &mut BytesMut, mut value: u64) {
     out.put_u8(value as u8);
 }
 
+/// Appends a signed number as a zigzag-encoded varint.
 pub fn put_zigzag(out: &mut BytesMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
-/// How many bytes `put_varint` writes.
+/// Returns the number of bytes that `put_varint` writes.
 pub fn varint_len(value: u64) -> usize {
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// The number at the front of `bytes` and how long it was; `None` when there is none.
+/// Decodes the varint at the start of `bytes`. Returns its value and length, or `None` if it is
+/// truncated or invalid.
 pub fn split_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0_u64;
     for (i, byte) in bytes.iter().take(VARINT_BYTES_MAX).enumerate() {
         let bits = u64::from(byte & 0x7f);
-        // The tenth byte has room for one bit.
+        // Only one of the 64 bits is left for the tenth byte.
         if i == VARINT_BYTES_MAX - 1 && bits > 1 {
             return None;
         }
         value |= bits << (7 * i);
         if byte & 0x80 == 0 {
-            // A last byte of zero would be a longer form of a shorter number.
+            // A trailing zero byte means that this is not the shortest form.
             return (bits != 0 || i == 0).then_some((value, i + 1));
         }
     }
     None
 }
 
+/// Converts a zigzag-encoded value back to a signed number.
 pub fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
 }
 
-/// A length and then that many bytes.
+/// Appends a length-prefixed byte string.
 pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.put_slice(bytes);
 }
 
+/// Appends one byte, 0 or 1.
 pub fn put_bool(out: &mut BytesMut, value: bool) {
     out.put_u8(u8::from(value));
 }
 
-/// A count and then each string.
+/// Appends a count and then each string, length-prefixed.
 pub fn put_strings(out: &mut BytesMut, strings: &[String]) {
     put_varint(out, strings.len() as u64);
     for s in strings {
@@ -64,7 +69,7 @@ pub fn put_strings(out: &mut BytesMut, strings: &[String]) {
     }
 }
 
-/// A count and then each byte string.
+/// Appends a count and then each byte string, length-prefixed.
 pub fn put_bytes_list(out: &mut BytesMut, list: &[Bytes]) {
     put_varint(out, list.len() as u64);
     for bytes in list {
