@@ -1,5 +1,5 @@
-//! Time as the async shell sees it: a monotonic clock for durations and deadlines, a wall clock
-//! for people.
+//! Time for the async code: a monotonic clock for durations and deadlines, and a wall clock for
+//! display.
 
 use super::BoxFuture;
 use crate::io::biased_select;
@@ -7,13 +7,13 @@ use std::future::Future;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A point in time: nanoseconds since some moment before. Never goes back, whatever happens to
-/// the wall clock.
+/// A monotonic time, in nanoseconds since an arbitrary start. Changes to the wall clock do not
+/// affect it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mono(pub u64);
 
 impl Mono {
-    /// The time from `earlier` to this; zero if it is not earlier.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Mono) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -22,7 +22,7 @@ impl Mono {
 
 impl Add<Duration> for Mono {
     type Output = Mono;
-    /// Saturates: "584 years from now" is as good as never.
+    /// Saturates at about 584 years, which serves as "never".
     fn add(self, duration: Duration) -> Mono {
         Mono(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
@@ -35,15 +35,19 @@ impl Sub<Mono> for Mono {
     }
 }
 
+/// A source of time and timers.
 pub trait Clock: Send + Sync {
+    /// Returns the current monotonic time.
     fn now(&self) -> Mono;
-    /// Milliseconds since 1970, for display only: it may jump in both directions.
+    /// Returns milliseconds since the Unix epoch. For display only, because it may jump in either
+    /// direction.
     fn wall_ms(&self) -> u64;
-    /// Ready at `at`, at once if that has passed.
+    /// Returns a future that completes at `at`, or immediately if `at` has passed.
     fn sleep_until(&self, at: Mono) -> BoxFuture<()>;
 }
 
-/// What `future` gives, or `None` if it has not by `at`. The future is dropped then.
+/// Runs `future` with a deadline. Returns `None` and drops the future if it has not completed by
+/// `at`.
 pub async fn until<T>(clock: &dyn Clock, at: Mono, future: impl Future<Output = T>) -> Option<T> {
     biased_select! {
         value = future => Some(value),

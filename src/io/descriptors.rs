@@ -1,30 +1,33 @@
-//! The process's file descriptors: as many as the system gives, and who may have how many.
+//! Raises the process's file descriptor limit and divides it between client and peer connections.
 //!
-//! Connections get what is left above a reserve, so that however many come, the log and the store
-//! can open their files. Peers have a share of their own: clients cannot keep members from
-//! reaching each other.
+//! Connections get only what is left after a reserve, so that the WAL and the store can always open
+//! their files. Peers have their own share, so that clients cannot keep members from reaching each
+//! other.
 
 use super::Lines;
 use super::sockets::Origin;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-/// For files, this member's own connections and its threads' wake-ups (etcd keeps as many).
+/// Descriptors reserved for files, outbound connections and thread wake-ups. etcd reserves the same
+/// number.
 const RESERVE: usize = 150;
-/// Of what the reserve leaves, one in so many is for those who call at the peers' ports.
+/// Inbound peer connections get one in this many of the descriptors left after the reserve.
 const PEERS_SHARE: usize = 8;
 const PEERS_MAX: usize = 2048;
 
-/// Who was accepted at the clients' ports, and at the peers'. Descriptors belong to the process,
-/// and so do these.
+/// The limit on accepted client connections. It is global because descriptors belong to the
+/// process.
 pub static CLIENTS: Room = Room::new("client");
+/// The limit on accepted peer connections.
 pub static PEERS: Room = Room::new("peer");
 
-/// Raises the soft limit to the hard one and shares it out. Returns the limit.
+/// Raises the soft descriptor limit to the hard limit and divides it between `CLIENTS` and `PEERS`.
+/// Returns the descriptor limit.
 pub fn claim() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {
-        // Without permission the old limit stands.
+        // If raising the limit is not permitted, keep the old one.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     }
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -45,13 +48,13 @@ pub fn claim() -> usize {
 }
 
 fn shares(limit: usize) -> (usize, usize) {
-    // Below twice the reserve everybody gets too little.
+    // If the limit is below twice the reserve, split it evenly between the reserve and connections.
     let left = limit - RESERVE.min(limit / 2);
     let peers = (left / PEERS_SHARE).clamp(1, PEERS_MAX);
     (left - peers, peers)
 }
 
-/// How many accepted connections may be open at once.
+/// A limit on the number of open inbound connections.
 #[derive(Debug)]
 pub struct Room {
     of: &'static str,
@@ -72,13 +75,13 @@ impl Room {
         }
     }
 
-    /// Room for one more. Without it the caller closes the connection; the log hears of it once in
-    /// a while.
+    /// Admits one more connection. Returns `None` if the limit is reached, and the caller must then
+    /// close the connection. Refusals are logged with a rate limit.
     pub fn enter(&'static self, from: Origin) -> Option<Stay> {
-        let stay = Stay(self);
+        let permit = Stay(self);
         let max = self.max.load(Relaxed);
         if self.open.fetch_add(1, Relaxed) < max {
-            return Some(stay);
+            return Some(permit);
         }
         self.refused.fetch_add(1, Relaxed);
         if let Some(left_out) = self.lines.due("") {
@@ -91,16 +94,17 @@ impl Room {
         None
     }
 
+    /// Returns the number of open connections.
     pub fn open(&self) -> usize {
         self.open.load(Relaxed)
     }
-    /// Since the start.
+    /// Returns the number of connections refused since the process started.
     pub fn refused(&self) -> u64 {
         self.refused.load(Relaxed)
     }
 }
 
-/// One connection that counts as open until this is dropped.
+/// A permit for one connection, which counts as open until the permit is dropped.
 #[derive(Debug)]
 pub struct Stay(&'static Room);
 
@@ -125,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_makes_room() {
+    fn dropping_a_permit_frees_its_slot() {
         static ROOM: Room = Room::new("test");
         ROOM.max.store(2, Relaxed);
         let (first, second) = (ROOM.enter(Origin::Unix), ROOM.enter(Origin::Unix));

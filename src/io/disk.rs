@@ -1,27 +1,28 @@
-//! The disk as the storage rooms see it.
+//! The file system interface of the storage modules.
 //!
-//! Synchronous and small: what is not here (mmap, buffered writers, directory syncs behind the
-//! caller's back, retries) is left out because the simulator could not see it or because it
-//! hides the order of writes. Two implementations: `OsDisk` over the operating system, `MemDisk`
-//! which can lose power.
+//! It is synchronous and small. It has no mmap, buffered writers, implicit directory syncs or
+//! retries, because these would be invisible to the simulator or would hide the order of writes.
+//! `OsDisk` implements it on the operating system, and `MemDisk` in memory with simulated power
+//! failures.
 //!
-//! What a caller may rely on, and no more:
-//! - bytes written are durable once `sync_data` on the same handle has returned; until then any
+//! Callers may rely only on these guarantees:
+//! - Written bytes are durable once `sync_data` on the same handle has returned. Until then, any
 //!   subset of their 512-byte sectors may survive a power failure, in any order, and a sector may
-//!   be torn; the file's length is no exception;
-//! - a file's *name* (created, renamed, removed) is durable once `sync_dir` on its directory has
-//!   returned; syncing the file does not do it;
-//! - after a failed write or sync the handle is poisoned: what the kernel has then dropped from
-//!   its cache cannot be known, so nothing is retried.
+//!   be torn. The same applies to the file's length.
+//! - Creating, renaming or removing a file is durable once `sync_dir` on its directory has
+//!   returned. Syncing the file is not enough.
+//! - A failed write or sync poisons the handle. Nothing is retried, because it is unknown what the
+//!   kernel has dropped from its cache.
 
 use crate::types::StorageError;
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What a power failure may keep or drop as a unit.
+/// Size of a sector, the unit that a power failure keeps or loses.
 pub const SECTOR_BYTES: usize = 512;
 
+/// How `Disk::open` opens a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
     /// An existing file, for reading.
@@ -32,45 +33,54 @@ pub enum OpenMode {
     CreateNew,
 }
 
+/// A file system. The module documentation lists its durability guarantees.
 pub trait Disk: Send + Sync + Debug {
+    /// Opens or creates the file at `path`.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>, StorageError>;
+    /// Returns whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> Result<bool, StorageError>;
-    /// Names (not paths) of the files and directories in `dir`, sorted.
+    /// Returns the sorted names (not paths) of the files and directories in `dir`.
     fn list(&self, dir: &Path) -> Result<Vec<String>, StorageError>;
-    /// Makes `dir` and what is missing above it (mode 0700). Durable when it returns: the one
-    /// operation that syncs directories itself, because only it knows which ones it has made.
+    /// Creates `dir` and any missing parents (mode 0700), durably. This is the only operation that
+    /// syncs directories itself, because only it knows which ones it created.
     fn create_dir_all(&self, dir: &Path) -> Result<(), StorageError>;
-    /// Replaces `to` if it exists. Durable after `sync_dir` on the directory of both.
+    /// Renames `from`, replacing `to` if it exists. Durable after `sync_dir` on the directory of
+    /// both.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError>;
+    /// Removes a file. Durable after `sync_dir` on its directory.
     fn unlink(&self, path: &Path) -> Result<(), StorageError>;
     /// Removes `dir` if it is empty, and fails otherwise. It is for tidying up, so a disk may leave
     /// the directory in place, as this default does.
     fn remove_dir(&self, _dir: &Path) -> Result<(), StorageError> {
         Ok(())
     }
+    /// Makes all creations, renames and removals of files in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<(), StorageError>;
-    /// Takes the file at `path` (created when missing) for this process, until the lock is
-    /// dropped. `StorageError::Locked` when somebody else has it.
+    /// Locks the file at `path` exclusively until the returned guard is dropped, creating the file
+    /// if needed. Returns `StorageError::Locked` if it is already locked.
     fn lock(&self, path: &Path) -> Result<Box<dyn DiskLock>, StorageError>;
-    /// Whether somebody holds a lock on the existing file at `path`. Real disks also report the
-    /// record locks (fcntl) that etcd takes on its WAL.
+    /// Returns whether the existing file at `path` is locked. Real disks also report the record
+    /// locks (fcntl) that etcd takes on its WAL.
     fn is_locked(&self, path: &Path) -> Result<bool, StorageError> {
         match self.lock(path) {
             Err(StorageError::Locked { .. }) => Ok(true),
             taken => taken.map(|_| false),
         }
     }
-    /// Bytes that this process may still write below `dir`.
+    /// Returns the free space available to this process on the file system of `dir`.
     fn free_bytes(&self, dir: &Path) -> Result<u64, StorageError>;
 }
 
-/// Held for as long as it lives.
+/// A file lock, released on drop.
 pub trait DiskLock: Send + Sync + Debug {}
 
+/// An open file with positional reads and writes.
 pub trait File: Send + Sync + Debug {
+    /// Returns the path that the file was opened with.
     fn path(&self) -> &Path;
-    /// The length in bytes, un-synced growth included.
+    /// Returns the length in bytes, including growth that is not yet synced.
     fn len(&self) -> Result<u64, StorageError>;
+    /// Returns whether the length is zero.
     fn is_empty(&self) -> Result<bool, StorageError> {
         Ok(self.len()? == 0)
     }
@@ -78,9 +88,10 @@ pub trait File: Send + Sync + Debug {
     fn modified_unix_ms(&self) -> Option<u64> {
         None
     }
-    /// Reads at most `buf.len()` bytes; fewer only at the end of the file.
+    /// Reads into `buf` and returns the number of bytes read, which is short only at the end of the
+    /// file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError>;
-    /// Fills `buf`. The end of the file in between is damage, not a condition.
+    /// Fills `buf` completely. Reaching the end of the file first is reported as corruption.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
         let read = self.read_at(buf, offset)?;
         if read == buf.len() {
@@ -93,19 +104,21 @@ pub trait File: Send + Sync + Debug {
             "the end of the file",
         ))
     }
-    /// Writes the buffers one after the other from `offset` on, all of them or an error. An error
-    /// poisons the handle: a part may have been written.
+    /// Writes all buffers consecutively, starting at `offset`. An error poisons the handle, because
+    /// part of the data may have been written.
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError>;
-    /// Says that nobody reads these bytes soon and that a sync will come: where there is a cache, they may
-    /// already be on their way to the disk then. Promises nothing.
+    /// Hints that this range will be synced and will not be read soon, so the operating system may
+    /// start writing it back. It guarantees nothing.
     fn write_out(&self, _offset: u64, _len: u64) {}
-    /// Cuts or extends (with zeros). "No space" does not poison.
+    /// Truncates the file or extends it with zeros. Running out of space does not poison the
+    /// handle.
     fn set_len(&self, len: u64) -> Result<(), StorageError>;
     /// Reserves blocks for the first `len` bytes, so that writing them later cannot run out of
-    /// space; the file becomes at least `len` long, new bytes read as zeros. "No space" does not
-    /// poison.
+    /// space. The file grows to at least `len`, and new bytes read as zeros. Running out of space
+    /// does not poison the handle.
     fn allocate(&self, len: u64) -> Result<(), StorageError>;
-    /// As `allocate`, for `len` bytes from `offset` on, where the blocks before `offset` are known to be there.
+    /// Like `allocate`, but only for `len` bytes from `offset`. The blocks before `offset` must
+    /// already be allocated.
     fn allocate_range(&self, offset: u64, len: u64) -> Result<(), StorageError> {
         self.allocate(offset + len)
     }

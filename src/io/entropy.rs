@@ -1,6 +1,7 @@
-//! Where random numbers come from: the seeds of everything below the async shell are drawn here.
+//! The source of randomness. The async runtime draws the seeds of all deterministic layers from it.
 
+/// A source of random numbers.
 pub trait Entropy: Send + Sync {
-    /// 64 bits that nobody can foresee.
+    /// Returns 64 unpredictable bits.
     fn u64(&self) -> u64;
 }

@@ -1,15 +1,16 @@
-//! Log lines that anybody could ask for by the thousand: one of a kind in ten seconds, with a
-//! count of those left out.
-#![allow(clippy::disallowed_methods, reason = "lines are for people, who live in real time")]
+//! Rate limiting for log lines that any remote party could trigger in bulk. It allows one line of
+//! each kind every ten seconds, and counts the suppressed lines.
+#![allow(clippy::disallowed_methods, reason = "log output is rate-limited in real time")]
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const EVERY: Duration = Duration::from_secs(10);
-/// Kinds that are told apart. Beyond it all others are one kind.
+/// Maximum number of kinds tracked separately. Any further kinds share one limit.
 const KINDS_MAX: usize = 64;
 
+/// A rate limiter for log lines, keyed by the kind of line.
 #[derive(Debug, Default)]
 pub struct Lines {
     kinds: Mutex<BTreeMap<String, Kind>>,
@@ -22,25 +23,27 @@ struct Kind {
 }
 
 impl Lines {
+    /// Creates a rate limiter that has not seen any lines.
     pub const fn new() -> Lines {
         Lines { kinds: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Whether a line of this kind may be written; if so, how many were left out before it.
+    /// Returns `None` if a line of this kind must be suppressed. Otherwise returns the number of
+    /// such lines suppressed since the last one.
     pub fn due(&self, kind: &str) -> Option<u64> {
         self.due_at(kind, Instant::now())
     }
 
     fn due_at(&self, kind: &str, now: Instant) -> Option<u64> {
         let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_over = |kind: &Kind| now.saturating_duration_since(kind.since) >= EVERY;
+        let is_expired = |kind: &Kind| now.saturating_duration_since(kind.since) >= EVERY;
         if kinds.len() >= KINDS_MAX {
-            kinds.retain(|_, kind| !is_over(kind));
+            kinds.retain(|_, kind| !is_expired(kind));
         }
-        let room = kinds.len() < KINDS_MAX;
-        let kind = if room || kinds.contains_key(kind) { kind } else { "" };
+        let has_capacity = kinds.len() < KINDS_MAX;
+        let kind = if has_capacity || kinds.contains_key(kind) { kind } else { "" };
         match kinds.get_mut(kind) {
-            Some(known) if !is_over(known) => {
+            Some(known) if !is_expired(known) => {
                 known.left_out += 1;
                 None
             }
@@ -61,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_is_told_once_in_a_while_with_a_count() {
+    fn repeated_lines_are_suppressed_and_counted() {
         let lines = Lines::default();
         let start = Instant::now();
         assert_eq!(lines.due_at("a", start), Some(0));
@@ -73,11 +76,11 @@ mod tests {
     }
 
     #[test]
-    fn kinds_without_end_take_no_room_without_end() {
+    fn the_number_of_kinds_is_bounded() {
         let lines = Lines::default();
         let start = Instant::now();
-        let told = (0..10_000).filter(|n| lines.due_at(&n.to_string(), start).is_some()).count();
-        assert_eq!(told, KINDS_MAX + 1);
+        let logged = (0..10_000).filter(|n| lines.due_at(&n.to_string(), start).is_some()).count();
+        assert_eq!(logged, KINDS_MAX + 1);
         assert_eq!(lines.kinds.lock().unwrap().len(), KINDS_MAX + 1);
     }
 }

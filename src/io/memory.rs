@@ -1,12 +1,13 @@
-//! Memory that was freed goes back to the system.
+//! Returns freed memory to the operating system.
 //!
-//! The allocator tidies up only while a thread allocates much. After a burst (a start with thousands of keyspaces) a
-//! quiet member would keep all that it has needed once.
+//! The allocator releases memory only while a thread allocates heavily. Without this module, an
+//! idle member would stay at its peak memory use after a burst, such as a start with thousands of
+//! keyspaces.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "nothing that is decided depends on it"
+    reason = "the time affects only memory use, not behaviour"
 )]
 
 use std::cell::Cell;
@@ -18,7 +19,7 @@ thread_local! {
     static TIDIED: Cell<Instant> = Cell::new(Instant::now());
 }
 
-/// For a thread that is about to sleep. Mostly it does nothing.
+/// Releases this thread's freed memory, at most once per second. Call it before the thread sleeps.
 pub fn tidy() {
     if TIDIED.get().elapsed() >= TIDY_EVERY {
         TIDIED.set(Instant::now());

@@ -1,14 +1,15 @@
-//! The edge to the operating system, as traits, so that the same code runs on real files, clocks
-//! and sockets and inside the simulator.
+//! Traits for the operating system, so that the same code runs on real files, clocks and sockets,
+//! and inside the simulator.
 //!
-//! - `disk`: what the storage rooms see, synchronous. `OsDisk` is the real one, `MemDisk` one in
-//!   memory that loses power.
-//! - `sockets`, `descriptors`: what real connections are made of, for those who listen themselves.
-//! - `clock`, `net`, `tasks`, `entropy`: what the async shell needs; `tokio_backend` is the real
-//!   one (`parked` has its threads), the simulator brings its own.
+//! - `disk` is the synchronous interface of the storage modules. `OsDisk` is the real
+//!   implementation, and `MemDisk` is an in-memory one that simulates power failures.
+//! - `sockets` and `descriptors` provide real connections, for code that runs its own listeners.
+//! - `clock`, `net`, `tasks` and `entropy` are the interfaces of the async code. `tokio_backend` is
+//!   the real implementation (`parked` runs its dedicated threads), and the simulator has its own.
 //!
-//! `select` waits for several things at once in a fixed order; `seldom` says how often the log
-//! repeats itself. `Io` is all of it in one handle. Whoever is given an `Io` names no other way to the outside.
+//! `select` waits for several futures in a fixed order, and `seldom` rate-limits log output. `Io`
+//! bundles all the traits. Code that is given an `Io` must not use the operating system in any
+//! other way.
 
 #[cfg(not(fuzzing))]
 mod allocator;
@@ -50,17 +51,23 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
+/// A boxed future that can be sent between threads.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-/// A future that borrows what it works on.
+/// A boxed future that borrows data for `'a`.
 pub type BoxFutureRef<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Everything outside the process.
+/// Handles to all the operating system services that a member uses.
 #[derive(Clone)]
 pub struct Io {
+    /// The file system.
     pub disk: Arc<dyn Disk>,
+    /// Time and timers.
     pub clock: Arc<dyn Clock>,
+    /// The network.
     pub net: Arc<dyn Net>,
+    /// Spawns tasks and threads.
     pub tasks: Arc<dyn Tasks>,
+    /// The source of random numbers.
     pub entropy: Arc<dyn Entropy>,
 }
 

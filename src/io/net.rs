@@ -1,38 +1,42 @@
-//! Byte streams between processes, and nothing about what they carry.
+//! Byte streams between processes, independent of any protocol.
 //!
-//! There is no guarantee beyond the order of bytes within one stream: a write that succeeded may
-//! never arrive, and a peer that is dead may not show for minutes. Deadlines are the caller's.
+//! The only guarantee is the order of bytes within one stream. A successful write may never arrive,
+//! and a dead peer may go unnoticed for minutes. Callers must set their own deadlines.
 
 use super::{BoxFuture, BoxFutureRef};
 use bytes::{Bytes, BytesMut};
 use core::net::IpAddr;
 use std::io;
 
+/// A network on which to listen and dial.
 pub trait Net: Send + Sync {
-    /// Binds `host:port`; port 0 is any free one. The error's kind is `AddrInUse` when somebody
-    /// else has it.
+    /// Listens on `host:port`, where port 0 means any free port. Fails with `AddrInUse` if the
+    /// address is taken.
     fn listen(&self, addr: String) -> BoxFuture<io::Result<Box<dyn Listener>>>;
-    /// Connects to `host:port`. Small writes leave at once (TCP_NODELAY).
+    /// Connects to `host:port`. Small writes are sent immediately (TCP_NODELAY).
     fn dial(&self, addr: String) -> BoxFuture<io::Result<Connection>>;
-    /// The addresses of a host name. A network without a resolver knows none, and names are then
+    /// Resolves a host name. A network without a resolver returns no addresses, and names are then
     /// compared as text.
     fn resolve(&self, _host: String) -> BoxFuture<io::Result<Vec<IpAddr>>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 }
 
+/// A socket that accepts connections.
 pub trait Listener: Send {
-    /// `host:port` with the port in use.
+    /// Returns the bound `host:port`, with the actual port.
     fn local_addr(&self) -> String;
-    /// The next connection. An error concerns one connection, not the listener.
+    /// Waits for the next connection. An error affects only that connection, not the listener.
     fn accept(&mut self) -> BoxFutureRef<'_, io::Result<Connection>>;
 }
 
-/// A stream in two halves, so that reading never waits for writing. Dropping both closes it.
+/// A stream, split in two so that reading never waits for writing. Dropping both halves closes it.
 pub struct Connection {
-    /// Who is at the other end, for log lines.
+    /// The remote address, for log output.
     pub peer: String,
+    /// The receiving half.
     pub reader: Box<dyn ReadHalf>,
+    /// The sending half.
     pub writer: Box<dyn WriteHalf>,
 }
 
@@ -42,17 +46,18 @@ impl std::fmt::Debug for Connection {
     }
 }
 
+/// The receiving half of a `Connection`.
 pub trait ReadHalf: Send {
-    /// Waits for bytes and appends them to `buf`, at most as many as it has spare capacity for
-    /// (a little room is made if there is none). 0 is the end of the stream. Dropping the future
-    /// loses no bytes.
+    /// Waits for bytes and appends them to the spare capacity of `buf`, reserving some if there is
+    /// none. Returns 0 at the end of the stream. Dropping the future loses no bytes.
     fn read<'a>(&'a mut self, buf: &'a mut BytesMut) -> BoxFutureRef<'a, io::Result<usize>>;
 }
 
+/// The sending half of a `Connection`.
 pub trait WriteHalf: Send {
-    /// Writes and flushes everything. Dropping the future leaves the stream in the middle of
-    /// something: only good for closing.
+    /// Writes and flushes all bytes. Dropping the future may leave a partial write, so the stream
+    /// must then be closed.
     fn write_all(&mut self, bytes: Bytes) -> BoxFutureRef<'_, io::Result<()>>;
-    /// Tells the other end that nothing more will come.
+    /// Signals the end of the stream to the remote side.
     fn shutdown(&mut self) -> BoxFutureRef<'_, io::Result<()>>;
 }

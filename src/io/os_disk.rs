@@ -1,4 +1,5 @@
-//! The operating system's files: the only place in the library that names `std::fs`.
+//! `Disk` on the real file system. This is the only place in the library that uses `std::fs` for
+//! data files.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -15,9 +16,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Buffers handed to one pwritev; the kernel takes at most 1024.
+/// Maximum number of buffers passed to one pwritev. The kernel accepts at most 1024.
 const WRITE_BUFFERS_MAX: usize = 64;
 
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsDisk;
 
@@ -46,7 +48,7 @@ impl Disk for OsDisk {
         let failed = |e| StorageError::io("list", dir, e);
         let mut names = Vec::new();
         for entry in fs::read_dir(dir).map_err(failed)? {
-            // A name that is not UTF-8 is none of ours.
+            // Skip names that are not UTF-8, because Quorate never creates such files.
             if let Ok(name) = entry.map_err(failed)?.file_name().into_string() {
                 names.push(name);
             }
@@ -134,7 +136,7 @@ impl Disk for OsDisk {
     }
 }
 
-/// The lock goes with the descriptor.
+/// A file lock, released when the descriptor is closed.
 #[derive(Debug)]
 struct OsLock {
     _file: fs::File,
@@ -162,7 +164,8 @@ impl OsFile {
         StorageError::io(op, &self.path, source)
     }
 
-    /// For operations that change nothing when the disk is full.
+    /// Poisons the handle unless the disk is full. Use it only for operations that change nothing
+    /// in that case.
     fn poison_unless_full(&self, op: &'static str, source: io::Error) -> StorageError {
         if source.kind() == ErrorKind::StorageFull {
             return StorageError::io(op, &self.path, source);
@@ -207,7 +210,8 @@ impl File for OsFile {
         for chunk in bufs.chunks(WRITE_BUFFERS_MAX) {
             let mut slices = chunk.iter().map(|b| IoSlice::new(b)).collect::<Vec<_>>();
             let mut rest = slices.as_mut_slice();
-            // Empty buffers at the front would make a complete write look like a refused one.
+            // Skip leading empty buffers. Otherwise writing only those would return 0, which counts
+            // as a failure.
             IoSlice::advance_slices(&mut rest, 0);
             while !rest.is_empty() {
                 match rustix::io::pwritev(&self.file, rest, at) {
@@ -226,7 +230,7 @@ impl File for OsFile {
 
     fn write_out(&self, offset: u64, len: u64) {
         let len = std::num::NonZeroU64::new(len);
-        // What becomes of it is the sync's to tell.
+        // This is only a hint. The later sync reports any write error.
         let _ = rustix::fs::fadvise(&self.file, offset, len, rustix::fs::Advice::DontNeed);
     }
 
@@ -253,7 +257,7 @@ impl File for OsFile {
             ) {
                 Ok(()) => return Ok(()),
                 Err(rustix::io::Errno::INTR) => {}
-                // A file system without reservations: the length is all that it can promise.
+                // The file system does not support fallocate, so only extend the file.
                 Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
                     let end = offset + len;
                     return if self.len()? < end { self.set_len(end) } else { Ok(()) };
@@ -273,7 +277,7 @@ impl File for OsFile {
 mod tests {
     use super::*;
 
-    /// A directory of its own, removed when the test passes.
+    /// A temporary directory, removed on drop.
     struct Scratch(PathBuf);
     impl Scratch {
         fn new(name: &str) -> Scratch {

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The unit in which a file is copied into memory when it is written.
 const BLOCK_BYTES: u64 = 64 << 10;
 
-/// See the module's documentation.
+/// A copy-on-write disk: reads fall through to the base disk, and all changes stay in memory.
 #[derive(Debug)]
 pub struct OverlayDisk {
     base: Arc<dyn Disk>,
@@ -42,6 +42,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl OverlayDisk {
+    /// Creates an overlay on `base`, which it never modifies.
     pub fn new(base: Arc<dyn Disk>) -> OverlayDisk {
         OverlayDisk { base, names: Mutex::default() }
     }
@@ -121,7 +122,7 @@ impl Disk for OverlayDisk {
         Ok(())
     }
 
-    /// Excludes nobody: a caller that must keep writers away takes the lock on the base disk.
+    /// Takes no real lock. A caller that must exclude writers locks the base disk.
     fn lock(&self, _: &Path) -> Result<Box<dyn DiskLock>, StorageError> {
         Ok(Box::new(NoLock))
     }

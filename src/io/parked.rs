@@ -1,14 +1,15 @@
-//! One future on a thread of its own that the kernel keeps asleep while there is nothing to do.
+//! A minimal executor that runs one future on a dedicated thread, and parks the thread while it is
+//! idle.
 //!
-//! Waking it is one call, and none while it is awake; its alarms need no timer wheel. A runtime with
-//! sockets takes an event descriptor and a poll for the same, and often two wake-ups for one timer. In
-//! return only wakers and `alarm` work here: no sockets, no other tasks, and nothing that polls only those
-//! of its futures that were woken.
+//! Waking the future takes one system call, or none if it is already awake, and timers need no
+//! timer wheel. A runtime with sockets needs an event descriptor and a poll instead, and often two
+//! wake-ups per timer. In return, only wakers and `alarm` work here. There are no sockets or other
+//! tasks, and combinators that poll only their woken futures miss alarms.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "what it does is to sleep by the real clock"
+    reason = "this executor sleeps by the real clock"
 )]
 
 use super::BoxFuture;
@@ -20,13 +21,15 @@ use std::thread::Thread;
 use std::time::Instant;
 
 thread_local! {
-    /// On threads of `run`: when the future wants to be polled again, even if nobody wakes it.
+    /// When to poll the future again even without a wake-up. The outer `Option` is `Some` only on a
+    /// thread inside `run`.
     static ALARM: Cell<Option<Option<Instant>>> = const { Cell::new(None) };
 }
 
 struct Sleeper {
     thread: Thread,
-    /// The thread's own token could be taken by whatever else sleeps within a poll.
+    /// Set by the waker. The thread's park token is not enough, because other code that parks
+    /// during a poll could consume it.
     is_woken: AtomicBool,
 }
 
@@ -41,14 +44,14 @@ impl Wake for Sleeper {
     }
 }
 
-/// Runs the future to its end on this thread.
+/// Runs the future to completion on this thread.
 pub fn run(mut task: BoxFuture<()>) {
     let thread = std::thread::current();
     let sleeper = Arc::new(Sleeper { thread, is_woken: AtomicBool::new(true) });
     let waker = Waker::from(sleeper.clone());
     loop {
-        if sleeper.is_woken.swap(false, Ordering::AcqRel) || is_over(ALARM.get().flatten()) {
-            // Whoever still waits for a moment says so again when it is polled.
+        if sleeper.is_woken.swap(false, Ordering::AcqRel) || is_expired(ALARM.get().flatten()) {
+            // Clear the alarm. Timers that are still pending set it again during the poll.
             ALARM.set(Some(None));
             if task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                 ALARM.set(None);
@@ -63,16 +66,17 @@ pub fn run(mut task: BoxFuture<()>) {
     }
 }
 
-fn is_over(alarm: Option<Instant>) -> bool {
+fn is_expired(alarm: Option<Instant>) -> bool {
     alarm.is_some_and(|at| Instant::now() >= at)
 }
 
-/// Whether this thread is one of `run`.
+/// Returns whether the current thread is inside `run`.
 pub fn is_here() -> bool {
     ALARM.get().is_some()
 }
 
-/// Ready from `at` on, and polled again then. Only on threads of `run`.
+/// Returns `Ready` if `at` has passed, and otherwise schedules a poll for that time. Panics outside
+/// `run`.
 pub fn alarm(at: Instant) -> Poll<()> {
     let earliest = ALARM.get().expect("alarms belong to the future that `run` was given");
     if Instant::now() >= at {

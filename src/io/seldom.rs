@@ -1,14 +1,15 @@
-//! How often the log says the same thing.
+//! Rate limiting with exponential backoff for repeated log lines.
 //!
-//! Whatever may happen a thousand times a second (a peer that cannot be reached, a stranger at the
-//! door) has a `Seldom` of its own: the first time is told at once, then once per interval, which
-//! doubles for as long as it goes on. Each line says how many were left out before it.
+//! Each event that may happen a thousand times a second, such as a failure to reach a peer or a
+//! connection from an unknown peer, has its own `Seldom`. The first occurrence is logged
+//! immediately. After that, one is logged per interval, and the interval doubles while the event
+//! keeps recurring. Each line reports how many were suppressed before it.
 
 use super::Mono;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// See the module's documentation.
+/// A rate limiter for one repeated log line. Its interval doubles from 5 up to 60 seconds.
 #[derive(Debug)]
 pub struct Seldom {
     state: Mutex<State>,
@@ -16,17 +17,17 @@ pub struct Seldom {
 
 #[derive(Debug)]
 struct State {
-    /// Before this nothing is told.
+    /// Lines are suppressed until this time.
     next: Mono,
     interval: Duration,
     left_out: u64,
 }
 
-/// It is to be told now.
+/// Permission to write the log line now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// How many times it was not told since the last line, if it was kept back at all: for the
-    /// field `left-out`.
+    /// The number of lines suppressed since the last one, or `None` if there were none. Callers log
+    /// it in the field `left-out`.
     pub left_out: Option<u64>,
 }
 
@@ -34,28 +35,30 @@ impl Seldom {
     const INTERVAL_MIN: Duration = Duration::from_secs(5);
     const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
+    /// Creates a rate limiter that allows the first line immediately.
     pub const fn new() -> Seldom {
         let state = State { next: Mono(0), interval: Duration::ZERO, left_out: 0 };
         Seldom { state: Mutex::new(state) }
     }
 
-    /// It has happened again.
+    /// Records an occurrence of the event. Returns `Some` if it should be logged.
     pub fn again(&self, now: Mono) -> Option<Told> {
-        // Changed in one step: a panic elsewhere leaves it whole.
+        // A panic cannot leave the state half updated, so ignore poisoning.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if now < state.next {
             state.left_out += 1;
             return None;
         }
-        let is_over = now.since(state.next) > Seldom::INTERVAL_MAX;
+        let has_been_quiet = now.since(state.next) > Seldom::INTERVAL_MAX;
         let longer = (state.interval * 2).clamp(Seldom::INTERVAL_MIN, Seldom::INTERVAL_MAX);
-        state.interval = if is_over { Seldom::INTERVAL_MIN } else { longer };
+        state.interval = if has_been_quiet { Seldom::INTERVAL_MIN } else { longer };
         state.next = now + state.interval;
         let left_out = std::mem::take(&mut state.left_out);
         Some(Told { left_out: (left_out > 0).then_some(left_out) })
     }
 
-    /// It is over: the next time is news again.
+    /// Resets the rate limiter when the condition has ended, so that the next occurrence is logged
+    /// immediately.
     pub fn over(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         *state = State { next: Mono(0), interval: Duration::ZERO, left_out: 0 };
@@ -76,16 +79,16 @@ mod tests {
     fn a_flood_becomes_a_few_lines_that_count_it() {
         let seldom = Seldom::new();
         let at = |millis: u64| Mono(millis * 1_000_000);
-        let mut told = Vec::new();
+        let mut logged = Vec::new();
         for millis in (0..300_000).step_by(100) {
             if let Some(Told { left_out }) = seldom.again(at(millis)) {
-                told.push((millis / 1000, left_out));
+                logged.push((millis / 1000, left_out));
             }
         }
         let expected =
             [(0, 0), (5, 49), (15, 99), (35, 199), (75, 399), (135, 599), (195, 599), (255, 599)];
-        assert_eq!(told, expected.map(|(second, count)| (second, (count > 0).then_some(count))));
-        // What is over is news when it comes again, and so is what has not been seen for long.
+        assert_eq!(logged, expected.map(|(second, count)| (second, (count > 0).then_some(count))));
+        // The backoff restarts after a reset, and after a long time without the event.
         assert_eq!(seldom.again(at(300_000)), None);
         seldom.over();
         assert_eq!(seldom.again(at(300_100)), Some(Told { left_out: None }));

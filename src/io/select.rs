@@ -1,9 +1,9 @@
-//! `biased_select!`: waits for the first of several futures, looking at them in the order they
+//! `biased_select!` waits for the first of several futures, polling them in the order in which they
 //! are written.
 //!
-//! Why not `tokio::select!` with `biased;`? Without that word it draws the order from a generator
-//! that no seed reaches, and one seed plays two histories; a lint that forbids it cannot tell the
-//! two apart. So this is ours, and the lint has no exceptions.
+//! `tokio::select!` does the same only with `biased;`. Without it, the order comes from a generator
+//! that the simulator cannot seed, so one seed produces different runs. A lint cannot distinguish
+//! the two forms, so it forbids `tokio::select!` entirely, and this macro replaces it.
 //!
 //! ```text
 //! biased_select! {
@@ -11,29 +11,35 @@
 //!     () = clock.sleep_until(at), if armed => { ... },
 //! }
 //! ```
-//! A branch is `pattern = future => expression,` (commas are not optional), the pattern one that
-//! always matches, with `, if condition` to leave the branch out. The futures are dropped before
-//! the chosen expression runs, so it may use what they borrowed, and may `return`, `break` or
-//! `continue`. When every branch is left out it waits for ever. A branch that is always ready
-//! starves those after it: stop signals come first.
+//! A branch is `pattern = future => expression,`. The comma is required, the pattern must be
+//! irrefutable, and `, if condition` after the future disables the branch when false. The futures
+//! are dropped before the chosen expression runs, so it may use what they borrowed, and may
+//! `return`, `break` or `continue`. If all branches are disabled, the macro waits forever. A branch
+//! that is always ready starves the later ones, so put stop signals first.
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// What the first of two gave, or the other.
+/// The output of a `Select`, which says which of its futures completed.
 #[derive(Debug)]
 pub enum Either<A, B> {
+    /// The first branch completed.
     First(A),
+    /// One of the remaining branches completed.
     Rest(B),
 }
 
-/// Polls `first`, if it takes part, and then `rest`.
+/// A future that polls `first`, if it is enabled, and then `rest`. `biased_select!` nests one per
+/// branch.
 #[derive(Debug)]
 pub struct Select<'a, A, B> {
+    /// Whether `first` is enabled.
     pub takes_part: bool,
+    /// The future of this branch.
     pub first: Pin<&'a mut A>,
+    /// The remaining branches.
     pub rest: B,
 }
 
@@ -49,7 +55,7 @@ impl<A: Future, B: Future + Unpin> Future for Select<'_, A, B> {
     }
 }
 
-/// The end of the list.
+/// Returns a future that never completes, which ends the chain of branches.
 pub fn never() -> std::future::Pending<Infallible> {
     pending()
 }
@@ -74,7 +80,7 @@ macro_rules! biased_select {
         }
     };
     ($($pattern:pat = $future:expr $(, if $condition:expr)? => $then:expr),+ $(,)?) => {{
-        // A statement of its own: the futures end with it.
+        // A separate statement, so that the futures are dropped before the chosen branch runs.
         let out = $crate::io::biased_select!(@wait $((true $(&& $condition)?, $future))+).await;
         $crate::io::biased_select!(@chosen out $(($pattern, $then))+)
     }};

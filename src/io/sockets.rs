@@ -1,12 +1,12 @@
-//! Plain sockets of the operating system: listening as Go's servers do, and what each connection
-//! gets.
+//! Operating system sockets: listeners that behave like Go's, and the options set on each
+//! connection.
 //!
-//! A host that is "every address" (none, `0.0.0.0`, `::`) listens for IPv4 and IPv6 at once where
-//! the machine has both; a name listens at its first IPv4 address if it has one. A socket's file
-//! that was left behind is replaced. Who is gone without a word is noticed within a minute, two if
-//! something was under way to it.
+//! A wildcard host (empty, `0.0.0.0` or `::`) listens on both IPv4 and IPv6 if the machine has
+//! both. A host name listens on its first IPv4 address, if it has one. A stale Unix socket file is
+//! replaced. Keepalives and a timeout on unacknowledged data detect a vanished peer in about two
+//! minutes.
 //!
-//! Knows nothing of certificates and of what is spoken.
+//! TLS and the protocols are handled elsewhere.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -24,42 +24,46 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-/// Connections that the kernel keeps until they are accepted: a thousand clients that start at
-/// once should not run into a retransmission timeout.
+/// Length of the accept queue. It is large enough that a thousand clients connecting at once do not
+/// run into a retransmission timeout.
 const BACKLOG: i32 = 4096;
-/// A silent connection is asked after this, and then this often, and dropped after so many
-/// questions without an answer. Linux waits for `UNACKNOWLEDGED` instead of counting them.
+/// TCP keepalive settings: the idle time before the first probe, the interval between probes, and
+/// the number of unanswered probes that drops the connection. Linux waits for `USER_TIMEOUT`
+/// instead of counting probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
-/// While something is under way nobody is asked: how long it may stay unacknowledged. Whoever
-/// reads nothing for as long is gone as well.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(120);
+/// How long sent data may stay unacknowledged (TCP_USER_TIMEOUT). No keepalives are sent while data
+/// is in flight. A peer that reads nothing for this long is dropped too.
+const USER_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What to listen at, without its scheme.
+/// An address to listen on or dial, without its scheme.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
     /// `host:port`.
     Tcp(String),
-    /// A socket's file.
+    /// The path of a Unix socket.
     Unix(String),
 }
 
+/// Options for listening sockets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SocketOptions {
-    /// Others may listen at the same port (SO_REUSEPORT). An address in TIME_WAIT can always be
-    /// had again.
+    /// Lets other sockets listen on the same port (SO_REUSEPORT). SO_REUSEADDR is always set, so an
+    /// address in TIME_WAIT can always be bound.
     pub reuse_port: bool,
 }
 
-/// A socket that listens already and that no runtime watches yet.
+/// A listening socket that is not yet registered with a Tokio runtime.
 #[derive(Debug)]
 pub enum Bound {
+    /// A TCP listener.
     Tcp(std::net::TcpListener),
+    /// A Unix socket listener and the path of its file.
     Unix(std::os::unix::net::UnixListener, String),
 }
 
-/// Listens. The error's kind is `AddrInUse` when somebody else does.
+/// Creates a listening socket. Fails with `AddrInUse` if the address is taken.
 pub fn bind(place: &Place, options: SocketOptions) -> io::Result<Bound> {
     match place {
         Place::Tcp(address) => bind_tcp(address, options).map(Bound::Tcp),
@@ -83,7 +87,7 @@ fn bind_tcp(address: &str, options: SocketOptions) -> io::Result<std::net::TcpLi
             .map_err(|_| io::Error::other("the port is not a number from 0 to 65535"))?;
         let all = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port);
         return match listen(all, options) {
-            // A machine without IPv6.
+            // Fall back to IPv4 on a machine without IPv6.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 listen(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port), options)
             }
@@ -115,7 +119,7 @@ fn listen(address: SocketAddr, options: SocketOptions) -> io::Result<std::net::T
 }
 
 impl Bound {
-    /// `None` for a socket's file.
+    /// Returns the bound address, or `None` for a Unix socket.
     pub fn tcp_address(&self) -> Option<SocketAddr> {
         match self {
             Bound::Tcp(listener) => listener.local_addr().ok(),
@@ -123,54 +127,55 @@ impl Bound {
         }
     }
 
-    /// Hands it to the runtime that this is called on. `room` is what its connections may take.
-    pub fn watch(self, room: &'static Room) -> io::Result<Acceptor> {
+    /// Registers the listener with the current Tokio runtime. `limit` limits its open connections.
+    pub fn watch(self, limit: &'static Room) -> io::Result<Acceptor> {
         let listener = match self {
             Bound::Tcp(listener) => Listening::Tcp(TcpListener::from_std(listener)?),
             Bound::Unix(listener, path) => {
-                Listening::Unix(UnixListener::from_std(listener)?, Leftover(path))
+                Listening::Unix(UnixListener::from_std(listener)?, SocketFile(path))
             }
         };
-        Ok(Acceptor { listener, room })
+        Ok(Acceptor { listener, limit })
     }
 }
 
-/// A socket that is listened on.
+/// A listening socket that is registered with a Tokio runtime.
 #[derive(Debug)]
 pub struct Acceptor {
     listener: Listening,
-    room: &'static Room,
+    limit: &'static Room,
 }
 
 #[derive(Debug)]
 enum Listening {
     Tcp(TcpListener),
-    Unix(UnixListener, Leftover),
+    Unix(UnixListener, SocketFile),
 }
 
-/// The file of a socket, removed with it.
+/// The path of a Unix socket's file, which is removed on drop.
 #[derive(Debug)]
-struct Leftover(String);
+struct SocketFile(String);
 
-impl Drop for Leftover {
+impl Drop for SocketFile {
     fn drop(&mut self) {
-        // It may be gone already: nobody minds.
+        // The file may already be gone, which is fine.
         let _ = std::fs::remove_file(&self.0);
     }
 }
 
 impl Acceptor {
+    /// Returns the bound `host:port`, or the path of the Unix socket.
     pub fn address(&self) -> String {
         match &self.listener {
             Listening::Tcp(listener) => {
                 listener.local_addr().map(|address| address.to_string()).unwrap_or_default()
             }
-            Listening::Unix(_, leftover) => leftover.0.clone(),
+            Listening::Unix(_, file) => file.0.clone(),
         }
     }
 
-    /// The next connection that there is room for; others are closed at once. An error concerns
-    /// one connection, or says that there is no descriptor.
+    /// Returns the next connection within the connection limit, and closes those beyond it
+    /// immediately. An error affects only one connection, or means that no descriptor is free.
     pub async fn accept(&self) -> io::Result<Loose> {
         loop {
             let (socket, from): (OwnedFd, Origin) = match &self.listener {
@@ -184,33 +189,35 @@ impl Acceptor {
                     (listener.accept().await?.0.into_std()?.into(), Origin::Unix)
                 }
             };
-            if let Some(stay) = self.room.enter(from) {
-                return Ok(Loose { socket, from, stay });
+            if let Some(permit) = self.limit.enter(from) {
+                return Ok(Loose { socket, from, permit });
             }
         }
     }
 }
 
-/// Small writes leave at once, and who is gone is noticed. A socket that takes no option works
-/// without it.
+/// Enables TCP_NODELAY, keepalives and the user timeout. Errors are ignored, because the socket
+/// also works without these options.
 fn prepare(socket: &TcpStream) {
     let _ = socket.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(socket, true);
     let _ = sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);
     let _ = sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL);
     let _ = sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES);
-    let _ = sockopt::set_tcp_user_timeout(socket, UNACKNOWLEDGED.as_millis() as u32);
+    let _ = sockopt::set_tcp_user_timeout(socket, USER_TIMEOUT.as_millis() as u32);
 }
 
-/// Who is at the other end.
+/// The remote end of an accepted connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
+    /// A TCP peer at this address.
     Tcp(SocketAddr),
-    /// A process of this machine.
+    /// A local process, connected through a Unix socket.
     Unix,
 }
 
 impl Origin {
+    /// Returns the remote IP address, or `None` for a Unix socket.
     pub fn ip(&self) -> Option<IpAddr> {
         match self {
             Origin::Tcp(address) => Some(address.ip()),
@@ -223,32 +230,34 @@ impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Origin::Tcp(address) => address.fmt(f),
-            // As Go shows it.
+            // Go prints an unnamed Unix socket like this.
             Origin::Unix => f.write_str("@"),
         }
     }
 }
 
-/// An accepted connection that no runtime watches: on its way to a thread.
+/// An accepted connection that is not registered with a Tokio runtime, so it can move to another
+/// thread.
 #[derive(Debug)]
 pub struct Loose {
     socket: OwnedFd,
+    /// The remote end.
     pub from: Origin,
-    stay: Stay,
+    permit: Stay,
 }
 
 impl Loose {
-    /// Hands it to the runtime that this is called on.
+    /// Registers the connection with the current Tokio runtime.
     pub fn watch(self) -> io::Result<Socket> {
         let stream = match self.from {
             Origin::Tcp(_) => Either::Tcp(TcpStream::from_std(self.socket.into())?),
             Origin::Unix => Either::Unix(UnixStream::from_std(self.socket.into())?),
         };
-        Ok(Socket { stream, _stay: Some(self.stay) })
+        Ok(Socket { stream, _permit: Some(self.permit) })
     }
 }
 
-/// Connects.
+/// Connects to a TCP address or a Unix socket.
 pub async fn dial(place: &Place) -> io::Result<Socket> {
     let stream = match place {
         Place::Tcp(address) => {
@@ -258,15 +267,15 @@ pub async fn dial(place: &Place) -> io::Result<Socket> {
         }
         Place::Unix(path) => Either::Unix(UnixStream::connect(path).await?),
     };
-    Ok(Socket { stream, _stay: None })
+    Ok(Socket { stream, _permit: None })
 }
 
-/// One connection.
+/// A TCP or Unix socket connection.
 #[derive(Debug)]
 pub struct Socket {
     stream: Either,
-    /// Of one that was accepted.
-    _stay: Option<Stay>,
+    /// The connection limit's permit. Only accepted connections have one.
+    _permit: Option<Stay>,
 }
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! Tasks: how the async shell runs several loops at once.
+//! Spawning and aborting async tasks.
 
 use super::BoxFuture;
 use std::future::{Future, poll_fn};
@@ -8,20 +8,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use tokio::sync::Notify;
 
+/// Where a task runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskKind {
-    /// Among others, on the shared runtime: must never block.
+    /// On the shared runtime, with other tasks. The task must never block.
     Shared,
-    /// On a thread of its own (in production), so it may block on the disk; time works there,
+    /// On its own thread (in production), so the task may block on the disk. Timers work there, but
     /// the network does not.
     Dedicated,
 }
 
+/// A spawner of async tasks.
 pub trait Tasks: Send + Sync {
+    /// Starts `task`. A dedicated task's thread is called `name`.
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle;
 }
 
-/// Goes on after the tasks of this thread that are ready.
+/// Yields to the other ready tasks on this thread.
 pub async fn yield_now() {
     let mut has_waited = false;
     poll_fn(|cx| {
@@ -34,7 +37,7 @@ pub async fn yield_now() {
     .await;
 }
 
-/// A running task. Dropping the handle leaves it running.
+/// A handle to a spawned task. Dropping the handle leaves the task running.
 #[derive(Clone, Debug)]
 pub struct TaskHandle {
     shared: Arc<Shared>,
@@ -43,14 +46,15 @@ pub struct TaskHandle {
 #[derive(Debug, Default)]
 struct Shared {
     aborted: AtomicBool,
-    /// The future is gone: returned, aborted or panicked.
+    /// Set once the task's future is dropped, because it returned, was aborted or panicked.
     finished: AtomicBool,
     waker: Mutex<Option<Waker>>,
     on_finish: Notify,
 }
 
 impl TaskHandle {
-    /// Ends the task where it next waits: its future is dropped there, soon but not at once.
+    /// Aborts the task. Its future is dropped at its next await point, possibly after this call
+    /// returns.
     pub fn abort(&self) {
         self.shared.aborted.store(true, Ordering::Release);
         let waker = self.shared.waker.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -59,15 +63,16 @@ impl TaskHandle {
         }
     }
 
+    /// Returns whether the task has returned, been aborted or panicked.
     pub fn is_finished(&self) -> bool {
         self.shared.finished.load(Ordering::Acquire)
     }
 
-    /// Waits until the task's future is gone, for whatever reason.
+    /// Waits until the task has returned, been aborted or panicked.
     pub async fn finished(&self) {
         loop {
             let notified = self.shared.on_finish.notified();
-            // Created before the check, so that no finish falls between the two.
+            // `notified` is created before this check, so that a finish in between is not missed.
             if self.is_finished() {
                 return;
             }
@@ -76,8 +81,8 @@ impl TaskHandle {
     }
 }
 
-/// For implementations of `Tasks`: a future to run in place of `task`, which ends when the handle
-/// says so, and the handle.
+/// Wraps `task` for an implementation of `Tasks`. Returns the future to spawn instead, and the
+/// handle that can abort it.
 pub fn supervise(task: BoxFuture<()>) -> (BoxFuture<()>, TaskHandle) {
     let shared = Arc::new(Shared::default());
     let mut supervised = Supervised { task: Some(task), shared: shared.clone() };
@@ -93,7 +98,7 @@ impl Supervised {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         *self.shared.waker.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(cx.waker().clone());
-        // After leaving the waker: an abort from here on wakes us.
+        // Check only after storing the waker, so that a later abort wakes this task.
         if !self.shared.aborted.load(Ordering::Acquire)
             && let Some(task) = &mut self.task
             && Pin::new(task).poll(cx).is_pending()

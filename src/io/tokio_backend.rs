@@ -1,7 +1,8 @@
-//! Time, network, tasks and randomness of a real process, over tokio and the operating system.
+//! The production implementations of `Clock`, `Net`, `Tasks` and `Entropy`, on Tokio and the
+//! operating system.
 //!
-//! With `sockets` and the room `tls` the only file below `api` that names tokio's time, net and
-//! spawn.
+//! Apart from `sockets` and `tls`, this is the only code below `api` that uses Tokio's timers,
+//! sockets or `spawn`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -26,10 +27,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::{Handle, Runtime};
 
-/// Room that one read is given at least.
+/// Capacity reserved for a read when the buffer is full.
 const READ_BYTES_MIN: usize = 16 << 10;
 
-/// The real world: files, clocks, sockets and threads; shared tasks run on `shared`.
+/// Returns an `Io` with real files, clocks, sockets and threads. Shared tasks run on `shared`.
 pub fn io(shared: Handle) -> Io {
     Io {
         disk: Arc::new(OsDisk),
@@ -40,17 +41,20 @@ pub fn io(shared: Handle) -> Io {
     }
 }
 
-/// Runs the shared tasks on this thread until `main` ends. Not generic, so that their loop is compiled and optimised here.
+/// Runs the shared tasks on this thread until `main` completes. It is not generic, so that the
+/// executor's loop is compiled and optimised in this crate.
 pub fn block_on(runtime: &Runtime, main: Pin<&mut dyn Future<Output = ()>>) {
     runtime.block_on(main);
 }
 
+/// The system's clock, with timers that work on both shared and dedicated tasks.
 #[derive(Clone, Copy, Debug)]
 pub struct TokioClock {
     start: Instant,
 }
 
 impl TokioClock {
+    /// Creates a clock whose monotonic time starts at zero now.
     pub fn start() -> TokioClock {
         TokioClock { start: Instant::now() }
     }
@@ -68,7 +72,7 @@ impl Clock for TokioClock {
 
     fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
         let at = self.start + Duration::from_nanos(at.0);
-        // Asked inside the future: the timer belongs to whatever waits for it.
+        // Choose the timer inside the future, because it depends on the thread that polls it.
         Box::pin(async move {
             if parked::is_here() {
                 poll_fn(|_| parked::alarm(at)).await;
@@ -79,6 +83,7 @@ impl Clock for TokioClock {
     }
 }
 
+/// The operating system's random number generator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsEntropy;
 
@@ -88,6 +93,7 @@ impl Entropy for OsEntropy {
     }
 }
 
+/// Spawns shared tasks on a Tokio runtime, and dedicated tasks on their own threads.
 #[derive(Clone, Debug)]
 pub struct TokioTasks {
     shared: Handle,
@@ -101,14 +107,14 @@ impl Tasks for TokioTasks {
             TaskKind::Dedicated => {
                 let run = move || {
                     if catch_unwind(AssertUnwindSafe(|| parked::run(task))).is_err() {
-                        // It was to do what others wait for, and an invariant is broken: as
-                        // after a failed write, nothing goes on. Whoever watches starts it anew.
+                        // An invariant is broken and other tasks depend on this one. Stop the
+                        // process, as after a failed write, and let its supervisor restart it.
                         tracing::error!(task = name, "a thread panicked; aborting the process");
                         std::process::abort();
                     }
                 };
                 let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run);
-                // Dropping the task is what its owner sees as its end.
+                // A failed spawn drops the task, so its owner sees it as finished.
                 if let Err(error) = thread {
                     tracing::error!(task = name, %error, "failed to start a thread");
                 }
@@ -118,7 +124,7 @@ impl Tasks for TokioTasks {
     }
 }
 
-/// Plain TCP. A member that may have to show certificates has `tls::PeerNet` instead.
+/// Plain TCP. A member that may need TLS uses `tls::PeerNet` instead.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TokioNet;
 
@@ -162,7 +168,7 @@ impl Listener for TokioListener {
     }
 }
 
-/// Any stream of this runtime as a connection.
+/// Wraps a Tokio stream in a `Connection`.
 pub fn connection<S>(stream: S, peer: String) -> Connection
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -207,11 +213,11 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    /// In a process of its own: the same test, told to panic.
+    /// Runs itself in a child process, where the variable `PANIC` makes the task panic.
     #[tokio::test]
     async fn a_dedicated_task_that_panics_ends_the_process() {
-        let (_, room) = module_path!().split_once("::").expect("the crate's name is first");
-        let name = format!("{room}::a_dedicated_task_that_panics_ends_the_process");
+        let (_, module) = module_path!().split_once("::").expect("the crate's name is first");
+        let name = format!("{module}::a_dedicated_task_that_panics_ends_the_process");
         if std::env::var_os("PANIC").is_some() {
             let tasks = TokioTasks { shared: Handle::current() };
             tasks.spawn("test", TaskKind::Dedicated, Box::pin(async { panic!("as told") }));
@@ -231,7 +237,7 @@ mod tests {
         let clock = io.clock.clone();
         let task = Box::pin(async move {
             let (began, wait) = (clock.now(), Duration::from_millis(2));
-            // The earlier of two alarms counts, whichever was set last.
+            // The earlier of two timers fires, whichever was set last.
             let (soon, late) = (began + wait, began + Duration::from_secs(60));
             assert_eq!(until(&*clock, soon, clock.sleep_until(late)).await, None);
             assert!(clock.now() - began >= wait);

@@ -1,5 +1,5 @@
-//! The operating system's files without waiting for the disk (etcd's `--unsafe-no-fsync`): for tests
-//! and throw-away clusters. What a power failure leaves is anybody's guess.
+//! The real file system without fsync (etcd's `--unsafe-no-fsync`), for tests and disposable
+//! clusters. A power failure may lose or corrupt any data.
 
 use super::disk::{Disk, DiskLock, File, OpenMode};
 use super::os_disk::OsDisk;
@@ -7,6 +7,7 @@ use crate::types::StorageError;
 use std::path::Path;
 use std::sync::Arc;
 
+/// Like `OsDisk`, but syncing a file or directory does nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UnsyncedDisk;
 

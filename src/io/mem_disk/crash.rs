@@ -1,10 +1,9 @@
-//! What is left of a disk after the power failed.
+//! Computes the contents of a `MemDisk` after a power failure.
 //!
-//! Per sector of each file the outcome is one of the versions it has had since the last sync, or
-//! a tear between two neighbouring ones: a disk never holds a later write to a sector without
-//! the earlier ones, because the cache it was flushed from did not either. Sectors are
-//! independent of each other, of the file's length, and of the directories. Changes of a file's
-//! length survive as a prefix in the order in which they were made (a journal keeps them so).
+//! Each sector ends up with one of the versions it has had since the last sync, or torn between two
+//! consecutive versions. A sector never holds a later write without the earlier ones, because the
+//! page cache did not either. Sectors are independent of each other, of the file's length, and of
+//! the directories. Of the changes to a file's length, a prefix survives, as with a journal.
 
 use super::image::Image;
 use super::{DirChange, DirOp, Inode, Pending, State};
@@ -13,28 +12,29 @@ use crate::types::prng::Prng;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Which of the changes that were not synced survive.
+/// Which of the unsynced changes survive a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CrashMode {
-    /// The cache happened to be flushed completely.
+    /// All changes survive, as if the cache had just been flushed.
     All,
-    /// Only what was synced.
+    /// No unsynced change survives.
     None,
-    /// Changes reached the disk in the order they were made, up to some point.
+    /// The changes up to a random point survive.
     Prefix,
-    /// The latest changes reached the disk, the earlier ones did not.
+    /// The changes after a random point survive, and the earlier ones are lost.
     Reverse,
-    /// Each on its own.
+    /// Each change survives or is lost independently.
     Random,
-    /// Only the very last change.
+    /// Only the last change survives.
     LastOnly,
-    /// Lengths and names, but no contents.
+    /// File lengths and names survive, but contents do not.
     MetadataOnly,
-    /// Contents, but neither lengths nor names.
+    /// Contents survive, but file lengths and names do not.
     DataOnly,
 }
 
 impl CrashMode {
+    /// All crash modes.
     pub const ALL: [CrashMode; 8] = [
         CrashMode::All,
         CrashMode::None,
@@ -47,46 +47,49 @@ impl CrashMode {
     ];
 }
 
+/// How a simulated power failure treats unsynced changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashPlan {
+    /// Which changes survive.
     pub mode: CrashMode,
-    /// Whether a sector at the border between kept and dropped may be torn: the left or the right
-    /// part of the new bytes, or garbage in their place (never outside them).
+    /// Whether the first lost write to a sector may be torn. A torn write leaves a prefix or suffix
+    /// of the new bytes, or garbage in their place, but never affects other bytes.
     pub torn: bool,
 }
 
-/// What a power failure took of all that was not synced.
+/// Counts of the unsynced changes that a power failure lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Versions of sectors.
+    /// Lost sector writes.
     pub sectors: u64,
-    /// Sectors that hold neither the one nor the other version.
+    /// Torn sectors, which hold neither the old nor the new version.
     pub torn: u64,
-    /// Changes of lengths.
+    /// Lost changes of a file's length.
     pub lengths: u64,
-    /// Names given, taken and changed.
+    /// Lost creations, removals and renames of files.
     pub names: u64,
 }
 
 impl Lost {
+    /// Returns whether nothing was lost.
     pub fn is_nothing(&self) -> bool {
         *self == Lost::default()
     }
 }
 
-/// The mode with its random choices made.
-struct Verdict<'a> {
+/// Decides which changes survive one crash, and counts the lost ones.
+struct Survival<'a> {
     plan: CrashPlan,
-    /// For `Prefix`, `Reverse` and `LastOnly`: the change at which the border lies, and the
-    /// sector of it.
+    /// The boundary between kept and lost changes for `Prefix`, `Reverse` and `LastOnly`: a
+    /// change's sequence number, and a sector's position within that change.
     cut: (u64, u64),
     prng: &'a mut Prng,
     lost: Lost,
 }
 
-impl Verdict<'_> {
-    /// How many of the `versions` of one sector (each the change that made it, and which of that
-    /// change's sectors this is) are on the disk.
+impl Survival<'_> {
+    /// Returns how many of one sector's `versions` survive. Each version is a change's sequence
+    /// number and the sector's position within that change.
     fn versions(&mut self, versions: &[(u64, u64)]) -> usize {
         let all = versions.len();
         match self.plan.mode {
@@ -96,7 +99,7 @@ impl Verdict<'_> {
             CrashMode::Reverse | CrashMode::LastOnly => {
                 if versions.last().is_some_and(|v| *v >= self.cut) { all } else { 0 }
             }
-            // Both ends are likelier than what lies between.
+            // Keeping all versions or none is more likely than keeping only some.
             CrashMode::Random => match self.prng.below(4) {
                 0 => self.prng.below(all as u64 + 1) as usize,
                 1 => 0,
@@ -105,7 +108,7 @@ impl Verdict<'_> {
         }
     }
 
-    /// How many of the length changes, in order, survive.
+    /// Returns how many of a file's length changes survive, counted from the oldest.
     fn lengths(&mut self, seqs: &[u64]) -> usize {
         let all = seqs.len();
         match self.plan.mode {
@@ -124,22 +127,22 @@ impl Verdict<'_> {
     }
 }
 
-/// Replaces the state by what a restarted machine finds.
+/// Replaces `state` with what the machine finds after a power failure and restart.
 pub fn crash(state: &mut State, plan: CrashPlan) {
     let mut prng = state.prng.clone();
     let cut = choose_cut(state, plan.mode, &mut prng);
-    let mut verdict = Verdict { plan, cut, prng: &mut prng, lost: Lost::default() };
+    let mut survival = Survival { plan, cut, prng: &mut prng, lost: Lost::default() };
     for inode in state.inodes.values_mut() {
-        crash_file(inode, &mut verdict);
+        crash_file(inode, &mut survival);
     }
     let ops = std::mem::take(&mut state.dir_ops);
-    crash_names(&mut state.durable_names, ops, &mut verdict);
-    state.lost = verdict.lost;
+    crash_names(&mut state.durable_names, ops, &mut survival);
+    state.lost = survival.lost;
     state.prng = prng;
     state.names = state.durable_names.clone();
 }
 
-/// The border of the ordered modes, uniform over the pending changes.
+/// Chooses the boundary for the ordered crash modes, uniformly among the pending changes.
 fn choose_cut(state: &State, mode: CrashMode, prng: &mut Prng) -> (u64, u64) {
     let mut seqs: Vec<(u64, u64)> = Vec::new();
     for inode in state.inodes.values() {
@@ -169,7 +172,7 @@ fn sector_count(offset: u64, len: u64) -> u64 {
     if len == 0 { 0 } else { (offset + len - 1) / sector - offset / sector + 1 }
 }
 
-/// The parts of a write, sector by sector: number, offset in the file, bytes.
+/// Splits a write into sectors. Yields the sector number, file offset and bytes of each part.
 fn sectors(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -177,17 +180,17 @@ fn sectors(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> 
             return None;
         }
         let start = offset + at as u64;
-        let room = SECTOR_BYTES - (start % SECTOR_BYTES as u64) as usize;
-        let part = &data[at..(at + room).min(data.len())];
+        let rest_of_sector = SECTOR_BYTES - (start % SECTOR_BYTES as u64) as usize;
+        let part = &data[at..(at + rest_of_sector).min(data.len())];
         at += part.len();
         Some((start / SECTOR_BYTES as u64, start, part))
     })
 }
 
-fn crash_file(inode: &mut Inode, verdict: &mut Verdict<'_>) {
+fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
     let pending = std::mem::take(&mut inode.pending);
     if pending.is_empty() {
-        // Also what a failed sync has dropped from the cache is gone now.
+        // Data that a failed sync dropped is still visible in the live image, and is lost here.
         inode.live = inode.durable.clone();
         return;
     }
@@ -203,17 +206,17 @@ fn crash_file(inode: &mut Inode, verdict: &mut Verdict<'_>) {
             Pending::Length { seq, .. } => length_seqs.push(*seq),
         }
     }
-    let lengths_kept = verdict.lengths(&length_seqs);
-    verdict.lost.lengths += (length_seqs.len() - lengths_kept) as u64;
-    // Per sector: versions still to be kept, and whether the one after them leaves a tear.
+    let lengths_kept = survival.lengths(&length_seqs);
+    survival.lost.lengths += (length_seqs.len() - lengths_kept) as u64;
+    // For each sector: the number of versions left to keep, and whether the next one is torn.
     let mut fate: BTreeMap<u64, (usize, bool)> = BTreeMap::new();
     for (sector, versions) in &versions {
-        let kept = verdict.versions(versions);
+        let kept = survival.versions(versions);
         let torn = kept < versions.len()
-            && !matches!(verdict.plan.mode, CrashMode::None | CrashMode::MetadataOnly)
-            && verdict.tears();
-        verdict.lost.sectors += (versions.len() - kept) as u64;
-        verdict.lost.torn += u64::from(torn);
+            && !matches!(survival.plan.mode, CrashMode::None | CrashMode::MetadataOnly)
+            && survival.tears();
+        survival.lost.sectors += (versions.len() - kept) as u64;
+        survival.lost.torn += u64::from(torn);
         fate.insert(*sector, (kept, torn));
     }
 
@@ -225,7 +228,8 @@ fn crash_file(inode: &mut Inode, verdict: &mut Verdict<'_>) {
             Pending::Length { len, .. } => {
                 lengths_seen += 1;
                 if lengths_seen <= lengths_kept {
-                    // Only cutting matters before the end: it makes what lay after zeros.
+                    // The final length is set below. Only truncation matters here, because it
+                    // zeroes the bytes beyond it.
                     if len < length {
                         image.set_len(len);
                     }
@@ -239,7 +243,7 @@ fn crash_file(inode: &mut Inode, verdict: &mut Verdict<'_>) {
                         *kept -= 1;
                         image.write(at, part);
                     } else if std::mem::take(torn) {
-                        tear(&mut image, at, part, verdict.prng);
+                        tear(&mut image, at, part, survival.prng);
                     }
                 }
             }
@@ -262,28 +266,29 @@ fn tear(image: &mut Image, at: u64, part: &[u8], prng: &mut Prng) {
     }
 }
 
-fn crash_names(names: &mut BTreeMap<PathBuf, u64>, ops: Vec<DirOp>, verdict: &mut Verdict<'_>) {
-    let plan = verdict.plan;
-    // Half of the random crashes are those of a journal that keeps names in order.
-    let journal = verdict.prng.chance(1, 2);
-    let journal_end = verdict.prng.below(ops.len() as u64 + 1) as usize;
+fn crash_names(names: &mut BTreeMap<PathBuf, u64>, ops: Vec<DirOp>, survival: &mut Survival<'_>) {
+    let plan = survival.plan;
+    // Half of the random crashes model a journal, which keeps directory changes in order.
+    let journal = survival.prng.chance(1, 2);
+    let journal_end = survival.prng.below(ops.len() as u64 + 1) as usize;
     for (i, op) in ops.into_iter().enumerate() {
         let kept = match plan.mode {
             CrashMode::All | CrashMode::MetadataOnly => true,
             CrashMode::None | CrashMode::DataOnly => false,
-            CrashMode::Prefix => op.seq < verdict.cut.0,
-            CrashMode::Reverse | CrashMode::LastOnly => op.seq >= verdict.cut.0,
+            CrashMode::Prefix => op.seq < survival.cut.0,
+            CrashMode::Reverse | CrashMode::LastOnly => op.seq >= survival.cut.0,
             CrashMode::Random if journal => i < journal_end,
-            CrashMode::Random => verdict.prng.chance(1, 2),
+            CrashMode::Random => survival.prng.chance(1, 2),
         };
         if kept {
             apply_name(names, &op.change);
         } else {
-            verdict.lost.names += 1;
+            survival.lost.names += 1;
         }
     }
 }
 
+/// Applies one directory change to a map from paths to inodes.
 pub fn apply_name(names: &mut BTreeMap<PathBuf, u64>, change: &DirChange) {
     match change {
         DirChange::Link { path, inode } => {
@@ -293,7 +298,7 @@ pub fn apply_name(names: &mut BTreeMap<PathBuf, u64>, change: &DirChange) {
             names.remove(path);
         }
         DirChange::Rename { from, to, inode } => {
-            // The name may have gone on to another file since, if an earlier change was lost.
+            // If an earlier change was lost, `from` may name another file, which must stay.
             if names.get(from) == Some(inode) {
                 names.remove(from);
             }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 
+/// An open file of a `MemDisk`.
 #[derive(Debug)]
 pub struct MemFile {
     disk: MemDisk,
@@ -30,7 +31,8 @@ impl MemFile {
         MemFile { disk, path: path.to_path_buf(), inode, writable, generation, poisoned }
     }
 
-    /// The disk, if this handle is of its present life.
+    /// Locks the disk's state. Fails if this handle is poisoned or was opened before the last
+    /// crash.
     fn state(&self) -> Result<MutexGuard<'_, State>, StorageError> {
         let state = lock(&self.disk.state);
         if state.generation != self.generation || self.poisoned.load(Ordering::Acquire) {
@@ -76,7 +78,7 @@ impl MemFile {
         }
         let old = inode(&mut state, self.inode).live.len();
         let len = new_len(old);
-        if len > old && !state.has_room(len - old) {
+        if len > old && !state.has_space(len - old) {
             return Err(self.error(op, FaultKind::NoSpace.error()));
         }
         if len != old {
@@ -93,7 +95,7 @@ fn inode(state: &mut State, id: u64) -> &mut Inode {
     state.inodes.get_mut(&id).expect("an open handle keeps its file")
 }
 
-/// Puts bytes into the live image and remembers what a crash may take back.
+/// Writes `data` to the live image, and records it as a change that a crash may lose.
 fn write_pending(state: &mut State, id: u64, offset: u64, data: Arc<[u8]>) {
     if data.is_empty() {
         return;
@@ -106,7 +108,7 @@ fn write_pending(state: &mut State, id: u64, offset: u64, data: Arc<[u8]>) {
     }
     inode.live.write(offset, &data);
     if !inode.bad_sectors.is_empty() {
-        // The drive maps a bad sector elsewhere when it is written, whole.
+        // A drive remaps a bad sector when the whole sector is overwritten.
         let sector = SECTOR_BYTES as u64;
         for healed in offset.div_ceil(sector)..end / sector {
             inode.bad_sectors.remove(&healed);
@@ -154,14 +156,14 @@ impl File for MemFile {
         let end = offset + data.len() as u64;
         let growth = end.saturating_sub(inode(&mut state, self.inode).live.len());
         let fault = match state.fault(FaultOp::Write, &self.path) {
-            None if growth > 0 && !state.has_room(growth) => Some(FaultKind::NoSpace),
+            None if growth > 0 && !state.has_space(growth) => Some(FaultKind::NoSpace),
             other => other,
         };
         if let Some(kind) = fault {
-            // Some sectors from the front may have gone out before the error, within the room.
+            // Some leading sectors may have been written before the error, if the disk has space.
             let sectors = data.len() / SECTOR_BYTES;
             let written = state.prng.below(sectors as u64 + 1) as usize * SECTOR_BYTES;
-            let fits = state.has_room(growth);
+            let fits = state.has_space(growth);
             if fits {
                 write_pending(&mut state, self.inode, offset, Arc::from(&data[..written]));
             }
@@ -183,8 +185,8 @@ impl File for MemFile {
         let (mut state, permit) = self.state_to_write("sync")?;
         state.ops.syncs += 1;
         if let Some(kind) = state.fault(FaultOp::Sync, &self.path) {
-            // As kernels do: pages that could not be written count as clean from now on, and
-            // reads still show them. Which of them had reached the disk is anybody's guess.
+            // Like a real kernel, treat the unwritten pages as clean, while reads still show their
+            // new contents. A random subset of them has reached the disk.
             let mut prng = state.prng.clone();
             let inode = inode(&mut state, self.inode);
             for change in std::mem::take(&mut inode.pending) {
@@ -211,7 +213,7 @@ impl File for MemFile {
                 Pending::Write { offset, data, .. } => {
                     inode.durable.share_pages(&inode.live, offset, data.len() as u64);
                 }
-                // The page that a cut went through has changed too.
+                // Truncation also changes the page that contains the new end of the file.
                 Pending::Length { len, .. } => {
                     inode.durable.set_len(len);
                     inode.durable.share_pages(&inode.live, len, 1);

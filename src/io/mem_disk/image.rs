@@ -1,16 +1,20 @@
-//! The bytes of one file: pages shared between images until one of them is written.
+//! The contents of one file, as copy-on-write pages that images share.
 //!
-//! Sharing makes the durable image, a fork of a disk and a file of zeros cost almost nothing.
+//! Sharing makes a file's durable image and a fork of a disk almost free, and pages of zeros are
+//! not stored.
 
 use std::sync::Arc;
 
-/// The unit of sharing; also what a real kernel writes back, see `MemDisk`'s failed sync.
+/// The unit of sharing. It is also the unit of a real kernel's writeback, which matters when
+/// `MemDisk` simulates a failed sync.
 pub const PAGE_BYTES: usize = 4096;
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
+/// One version of a file's contents. Cloning it is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
-    /// `None`, and every page after the last one, is zeros. Nothing but zeros lies beyond `len`.
+    /// A page that is `None` or past the end of the vector reads as zeros. All bytes beyond `len`
+    /// are zero.
     pages: Arc<Vec<Option<Arc<[u8; PAGE_BYTES]>>>>,
     len: u64,
 }
@@ -20,7 +24,7 @@ impl Image {
         self.len
     }
 
-    /// Fills `buf` from `offset` on, up to the end of the file; tells how much.
+    /// Reads into `buf` from `offset`, up to the end of the file. Returns the number of bytes read.
     pub fn read(&self, offset: u64, buf: &mut [u8]) -> usize {
         let available = self.len.saturating_sub(offset).min(buf.len() as u64) as usize;
         let mut done = 0;
@@ -36,7 +40,7 @@ impl Image {
         available
     }
 
-    /// Writes, growing the file if it must.
+    /// Writes `bytes` at `offset`, growing the file if needed.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) {
         let pages = Arc::make_mut(&mut self.pages);
         let mut done = 0;
@@ -61,6 +65,7 @@ impl Image {
         self.len = self.len.max(offset + bytes.len() as u64);
     }
 
+    /// Truncates the file or extends it with zeros.
     pub fn set_len(&mut self, len: u64) {
         let (page, at) = split(len);
         let pages = Arc::make_mut(&mut self.pages);
@@ -73,8 +78,8 @@ impl Image {
         self.len = len;
     }
 
-    /// Takes over the pages that hold `offset..offset + len` from another image. The length stays;
-    /// the caller ends with `set_len`.
+    /// Shares the pages of `from` that cover `offset..offset + len`. The length is unchanged, so
+    /// the caller must finish with `set_len`.
     pub fn share_pages(&mut self, from: &Image, offset: u64, len: u64) {
         if len == 0 {
             return;

@@ -1,21 +1,21 @@
-//! A disk in memory that can lose power: for unit tests, fuzzing and the simulator.
+//! An in-memory disk that can simulate power failures, for unit tests, fuzzing and the simulator.
 //!
-//! Every file has two images, *live* (what reads see) and *durable* (what the last sync left),
-//! and the list of changes between them; names have the same two. `crash` decides by seed which
-//! of the changes that were not synced survive (`crash.rs`), and fences every handle opened
-//! before: they answer with errors from then on, as a destructor of a dead process should see.
+//! Each file has a *live* image (what reads see), a *durable* image (as of the last sync) and the
+//! list of changes between them. File names are tracked in the same way. `crash` uses the seed to
+//! decide which unsynced changes survive (`crash.rs`). It also invalidates all open handles, so
+//! that the destructors of the crashed process cannot change the disk.
 //!
-//! Deterministic: the same calls with the same seed leave the same bytes. Faithful where a real
-//! disk is unkind: a failed write may have written a part; a failed sync drops what it could not
-//! write from the "cache", so that a second sync would lie; a created file's name is not durable
-//! until its directory is synced. It refuses to know time: latency is the simulator's.
+//! The disk is deterministic: the same calls with the same seed leave the same bytes. It reproduces
+//! the hazards of real disks. A failed write may be partially applied. A failed sync drops the
+//! unwritten data, so a second sync would falsely succeed. A new file's name is not durable until
+//! its directory is synced. The disk has no notion of time; the simulator adds latency.
 //!
 //! ```text
 //! let disk = MemDisk::new(7);              // cheap handle; clones share the disk
 //! disk.inject(Fault::next(FaultOp::Sync, FaultKind::Io));
-//! disk.set_crash_after(12);                // the 12th mutating operation from now never returns
-//! disk.crash();                            // power back on, the survivors chosen by seed
-//! let copy = disk.fork();                  // what a crash that keeps nothing would leave
+//! disk.set_crash_after(12);                // the power fails in the 12th mutating operation
+//! disk.crash();                            // restart; the seed decides which changes survive
+//! let copy = disk.fork();                  // a copy with only the synced data
 //! ```
 
 mod crash;
@@ -39,38 +39,61 @@ use std::sync::{Arc, Mutex, MutexGuard};
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
-/// Operations so far, failed ones included.
+/// Counts of the operations so far, including failed ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ops {
+    /// Opens of existing files.
     pub opens: u64,
+    /// File creations.
     pub creates: u64,
+    /// Reads.
     pub reads: u64,
+    /// Total bytes read.
     pub read_bytes: u64,
+    /// Writes.
     pub writes: u64,
+    /// Total bytes passed to writes.
     pub written_bytes: u64,
+    /// File syncs.
     pub syncs: u64,
+    /// Calls to `set_len` and `allocate`.
     pub resizes: u64,
+    /// Renames.
     pub renames: u64,
+    /// File removals.
     pub unlinks: u64,
+    /// Directory syncs.
     pub dir_syncs: u64,
-    /// Everything that can change the disk: the unit of `set_crash_after`.
+    /// All operations that can change the disk. `set_crash_after` counts these.
     pub mutating: u64,
 }
 
+/// The type of operation that a `Fault` affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultOp {
+    /// `Disk::open` of an existing file.
     Open,
+    /// `Disk::open` with `OpenMode::CreateNew`.
     Create,
+    /// `File::read_at`.
     Read,
+    /// `File::write_at`.
     Write,
+    /// `File::sync_data`.
     Sync,
+    /// `File::set_len`.
     SetLen,
+    /// `File::allocate`.
     Allocate,
+    /// `Disk::rename`.
     Rename,
+    /// `Disk::unlink`.
     Unlink,
+    /// `Disk::sync_dir`.
     SyncDir,
 }
 
+/// The error that a `Fault` causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
     /// EIO.
@@ -88,33 +111,37 @@ impl FaultKind {
     }
 }
 
-/// An error to come.
+/// An error to inject into future operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
+    /// The type of operation that fails.
     pub op: FaultOp,
+    /// The error that the operation returns.
     pub kind: FaultKind,
-    /// Only operations on paths that contain this.
+    /// If set, only operations on paths that contain this text match.
     pub path: Option<String>,
-    /// Matching operations that still succeed before it.
+    /// Number of matching operations that succeed before the first failure.
     pub skip: u64,
-    /// How many fail; `u64::MAX` for ever.
+    /// Number of operations that fail. `u64::MAX` means all of them.
     pub times: u64,
 }
 
 impl Fault {
-    /// The next such operation fails, whatever the file.
+    /// Creates a fault that fails the next `op`, on any file.
     pub fn next(op: FaultOp, kind: FaultKind) -> Fault {
         Fault { op, kind, path: None, skip: 0, times: 1 }
     }
-    /// The `nth` such operation from now fails (1 is the next).
+    /// Creates a fault that fails the `nth` `op` from now (1 is the next).
     pub fn nth(op: FaultOp, kind: FaultKind, nth: u64) -> Fault {
         Fault { skip: nth.saturating_sub(1), ..Fault::next(op, kind) }
     }
+    /// Restricts the fault to paths that contain `path`.
     #[must_use]
     pub fn on(mut self, path: impl Into<String>) -> Fault {
         self.path = Some(path.into());
         self
     }
+    /// Makes the fault repeat until it is cleared.
     #[must_use]
     pub fn forever(mut self) -> Fault {
         self.times = u64::MAX;
@@ -132,7 +159,7 @@ enum Pending {
 struct Inode {
     live: Image,
     durable: Image,
-    /// What a crash may keep of the difference, in order.
+    /// The unsynced changes, in order. A crash may keep some of them.
     pending: Vec<Pending>,
     /// Sectors that cannot be read until they are written again.
     bad_sectors: BTreeSet<u64>,
@@ -173,34 +200,34 @@ struct State {
     dir_ops: Vec<DirOp>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeSet<PathBuf>,
-    /// Numbers every change, over all files: the order that crash modes go by.
+    /// The latest sequence number. It orders the changes of all files for the crash modes.
     next_seq: u64,
-    /// Counts power failures; a handle of an earlier life is dead.
+    /// Counts crashes and process kills. Handles from an earlier generation are invalid.
     generation: u64,
     faults: Vec<Fault>,
     ops: Ops,
-    /// Mutating operations left until the power fails; `Some(0)` is off.
+    /// Mutating operations left until the power fails. `Some(0)` means that the power is off.
     power_left: Option<u64>,
-    /// The power fails in the operation of that name after so many of them, where the one before it
-    /// must have had the other name, if that says one.
+    /// The trigger set by `set_crash_at`: the labels of two consecutive operations, and the number
+    /// of matches left until the power fails.
     power_at: Option<(Option<u8>, u8, u64)>,
     capacity: Option<u64>,
-    /// What the newest power failure has taken.
+    /// What the last power failure lost.
     lost: Lost,
-    /// Names each mutating operation for somebody who watches, and the newest names.
+    /// Assigns a label to each mutating operation. The labels accumulate in `watched`.
     watch: Option<fn(&str, &Path) -> u8>,
     watched: Vec<u8>,
 }
 
-/// Whether an operation takes place, and whether its caller hears of it.
+/// Whether a mutating operation completes or is interrupted by a power failure.
 enum Permit {
     Granted,
-    /// The power fails while it runs: it may leave traces, and it never returns.
+    /// The power fails during the operation. It may take effect, but returns an error.
     Cut,
 }
 
 impl Permit {
-    /// What the caller hears once the operation has left what it leaves.
+    /// Returns the operation's result, which is an error if the power failed during the operation.
     fn answer(self, op: &'static str, path: &Path) -> Result<(), StorageError> {
         match self {
             Permit::Granted => Ok(()),
@@ -244,7 +271,8 @@ impl State {
         Some(kind)
     }
 
-    /// Counts a mutating operation and finds out whether it may go on.
+    /// Counts a mutating operation and decides whether the power fails during it. Fails if the
+    /// power is already off.
     fn begin(&mut self, op: &'static str, path: &Path) -> Result<Permit, StorageError> {
         if self.power_left == Some(0) {
             return Err(State::off(op, path));
@@ -284,7 +312,7 @@ impl State {
     }
 
     /// Whether `more` bytes fit.
-    fn has_room(&self, more: u64) -> bool {
+    fn has_space(&self, more: u64) -> bool {
         self.capacity.is_none_or(|capacity| self.used_bytes().saturating_add(more) <= capacity)
     }
 
@@ -294,7 +322,7 @@ impl State {
         self.dir_ops.push(DirOp { seq, change });
     }
 
-    /// Forgets files that neither a name, a pending change of names, nor a handle leads to.
+    /// Frees the files that no name, pending directory change or open handle refers to.
     fn collect(&mut self) {
         let mut reachable: BTreeSet<u64> = self.names.values().copied().collect();
         reachable.extend(self.durable_names.values());
@@ -310,7 +338,7 @@ impl State {
         self.end_process();
     }
 
-    /// Handles and locks are dead, and files that only they led to are gone.
+    /// Invalidates all handles and locks, and frees the files that only they kept alive.
     fn end_process(&mut self) {
         self.generation += 1;
         self.locks.clear();
@@ -328,7 +356,7 @@ impl State {
     }
 }
 
-/// A disk in memory. Clones are handles to the same disk.
+/// An in-memory disk. Clones are handles to the same disk.
 #[derive(Clone)]
 pub struct MemDisk {
     state: Arc<Mutex<State>>,
@@ -345,6 +373,7 @@ impl std::fmt::Debug for MemDisk {
 }
 
 impl MemDisk {
+    /// Creates an empty disk whose random choices follow `seed`.
     pub fn new(seed: u64) -> MemDisk {
         let state = State {
             prng: Prng::stream(seed, "mem disk"),
@@ -373,10 +402,11 @@ impl MemDisk {
         lock(&self.state)
     }
 
-    /// Power off and on again, with a mode chosen by seed. Handles and locks of before are dead.
+    /// Simulates a power failure and restart, with a random crash mode. Existing handles and locks
+    /// become invalid.
     pub fn crash(&self) {
         let mut state = self.state();
-        // The modes in which much is decided by chance find most.
+        // Favour the most random modes, because they find the most bugs.
         let mode = match state.prng.below(12) {
             0..4 => CrashMode::Random,
             4..6 => CrashMode::Prefix,
@@ -386,35 +416,38 @@ impl MemDisk {
         state.crash(CrashPlan { mode, torn: true });
     }
 
-    /// Draws what is to come from another seed: a crash that is taken out of a history then
-    /// leaves the later ones as they were.
+    /// Replaces the seed of future random choices, so that removing one crash from a run does not
+    /// change the later crashes.
     pub fn reseed(&self, seed: u64) {
         self.state().prng = Prng::stream(seed, "mem disk");
     }
 
+    /// Like `crash`, but with the given plan.
     pub fn crash_with(&self, plan: CrashPlan) {
         self.state().crash(plan);
     }
 
-    /// Kills the process but not the machine: handles and locks are dead, nothing is lost.
+    /// Simulates killing the process but not the machine. Handles and locks become invalid, but no
+    /// data is lost.
     pub fn kill_process(&self) {
         self.state().end_process();
     }
 
-    /// A disk of its own with what a crash that keeps nothing un-synced would leave. Faults and
-    /// counters start afresh; later random choices follow this disk's generator.
+    /// Returns an independent copy of the disk with only the synced data. The copy has no faults,
+    /// its counters start at zero, and it continues this disk's random sequence.
     #[must_use]
     pub fn fork(&self) -> MemDisk {
         self.fork_crashed(CrashPlan { mode: CrashMode::None, torn: false })
     }
 
-    /// A disk of its own with what a crash by this plan would leave, while this one runs on.
+    /// Returns an independent copy of the disk as a crash with `plan` would leave it. This disk
+    /// keeps running.
     #[must_use]
     pub fn fork_crashed(&self, plan: CrashPlan) -> MemDisk {
         let mut copy = {
             let mut state = self.state();
             let copy = state.clone();
-            // The next fork shall choose differently.
+            // Advance the generator, so that the next fork makes different choices.
             state.prng.next_u64();
             copy
         };
@@ -425,48 +458,51 @@ impl MemDisk {
         MemDisk { state: Arc::new(Mutex::new(copy)) }
     }
 
-    /// From now on each mutating operation is kept under the name that `name` gives it, until
-    /// `watched` takes them.
+    /// Starts recording each mutating operation under the label that `name` returns for it.
     pub fn watch(&self, name: fn(&str, &Path) -> u8) {
         self.state().watch = Some(name);
     }
 
+    /// Takes the labels recorded since the last call (see `watch`).
     pub fn watched(&self) -> Vec<u8> {
         std::mem::take(&mut self.state().watched)
     }
 
+    /// Returns the operation counters.
     pub fn ops(&self) -> Ops {
         self.state().ops
     }
 
-    /// The power fails in the `nth` mutating operation from now (1 is the next): it may leave
-    /// traces but does not succeed, and everything later fails until `crash` turns it on again.
+    /// Makes the power fail during the `nth` mutating operation from now (1 is the next). That
+    /// operation may take effect but returns an error, and all later ones fail until `crash`
+    /// restarts the disk.
     pub fn set_crash_after(&self, nth: u64) {
         assert!(nth > 0, "the first operation to fail is number 1");
         self.state().power_left = Some(nth);
     }
 
-    /// The same in the `nth` operation that the watcher calls `second`, directly after one that it
-    /// calls `first`, or after none that it has been told of since it last took them.
+    /// Like `set_crash_after`, but counts only operations labelled `second` that directly follow
+    /// one labelled `first` (see `watch`). If `first` is `None`, it counts those that are the first
+    /// since `watched` was last called.
     pub fn set_crash_at(&self, first: Option<u8>, second: u8, nth: u64) {
         assert!(nth > 0, "the first operation to fail is number 1");
         self.state().power_at = Some((first, second, nth));
     }
 
-    /// What the newest power failure has taken.
+    /// Returns what the last power failure lost.
     pub fn lost(&self) -> Lost {
         self.state().lost
     }
 
-    /// Handles that are open, each counted.
+    /// Returns the total number of open handles.
     pub fn open_handles(&self) -> u64 {
         self.state().inodes.values().map(|inode| inode.open_handles).sum()
     }
 
-    /// How many files there are below `dir`, and how long they are together.
+    /// Returns the number of files under `dir` and their total length.
     pub fn used_below(&self, dir: impl AsRef<Path>) -> (usize, u64) {
         let state = self.state();
-        // Byte by byte: this is asked often, and a path taken apart into names costs ten times that.
+        // Compare bytes: this is called often, and comparing path components is ten times slower.
         let dir = dir.as_ref().as_os_str().as_encoded_bytes();
         let is_below = |path: &PathBuf| {
             let rest = path.as_os_str().as_encoded_bytes().strip_prefix(dir);
@@ -478,7 +514,7 @@ impl MemDisk {
         })
     }
 
-    /// Takes back `set_crash_after` and `set_crash_at`, unless the power is already off.
+    /// Cancels `set_crash_after` and `set_crash_at`, unless the power is already off.
     pub fn clear_crash_after(&self) {
         let mut state = self.state();
         if state.power_left != Some(0) {
@@ -487,30 +523,33 @@ impl MemDisk {
         }
     }
 
-    /// Whether the point set by `set_crash_after` has been reached.
+    /// Returns whether the power is off, because `set_crash_after` or `set_crash_at` has triggered.
     pub fn is_off(&self) -> bool {
         self.state().power_left == Some(0)
     }
 
+    /// Schedules an I/O error.
     pub fn inject(&self, fault: Fault) {
         assert!(fault.times > 0, "a fault that never happens");
         self.state().faults.push(fault);
     }
 
+    /// Cancels all scheduled I/O errors.
     pub fn clear_faults(&self) {
         self.state().faults.clear();
     }
 
-    /// How many bytes of files fit; `None` is no bound.
+    /// Limits the total length of all files. `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state().capacity = bytes;
     }
 
+    /// Returns the total length of all files.
     pub fn used_bytes(&self) -> u64 {
         self.state().used_bytes()
     }
 
-    /// Bytes of writes that a crash may still lose.
+    /// Returns the number of written bytes that a crash may still lose.
     pub fn unsynced_bytes(&self) -> u64 {
         let state = self.state();
         let pending = state.inodes.values().flat_map(|inode| &inode.pending);
@@ -522,10 +561,10 @@ impl MemDisk {
             .sum()
     }
 
-    /// Whether a crash may lose anything: contents, a length or a name.
+    /// Returns whether a crash may lose anything: file contents, a length or a name.
     pub fn is_in_doubt(&self) -> bool {
         let state = self.state();
-        // The name of a lock file means nothing.
+        // Losing the name of a lock file does not matter.
         let means = |op: &DirOp| match &op.change {
             DirChange::Link { path, .. } => !state.locks.contains(path),
             _ => true,
@@ -534,12 +573,12 @@ impl MemDisk {
             || state.inodes.values().any(|inode| !inode.pending.is_empty())
     }
 
-    /// Paths of all files, sorted.
+    /// Returns the sorted paths of all files.
     pub fn files(&self) -> Vec<PathBuf> {
         self.state().names.keys().cloned().collect()
     }
 
-    /// The live contents of a file.
+    /// Returns the contents of a file, including unsynced writes.
     pub fn contents(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         let mut state = self.state();
         let inode = state.file_at(path.as_ref())?;
@@ -548,8 +587,8 @@ impl MemDisk {
         Some(bytes)
     }
 
-    /// Rot at rest: replaces bytes without anybody noticing, durable image included. The file
-    /// must exist and be long enough.
+    /// Simulates bit rot: silently applies `change` to `len` bytes at `offset`, in both the live
+    /// and the durable image. The file must exist and be long enough.
     pub fn corrupt(
         &self,
         path: impl AsRef<Path>,
@@ -569,17 +608,17 @@ impl MemDisk {
         }
     }
 
-    /// Flips one bit: 0 is the lowest of the first byte.
+    /// Silently flips one bit of a file. Bit 0 is the lowest bit of the first byte.
     pub fn flip_bit(&self, path: impl AsRef<Path>, bit: u64) {
         self.corrupt(path, bit / 8, |bytes| bytes[0] ^= 1 << (bit % 8), 1);
     }
 
-    /// Replaces bytes at rest.
+    /// Silently replaces bytes of a file, like `corrupt`.
     pub fn overwrite(&self, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) {
         self.corrupt(path, offset, |old| old.copy_from_slice(bytes), bytes.len());
     }
 
-    /// Cuts or extends a file at rest.
+    /// Silently truncates or extends a file, in both the live and the durable image.
     pub fn resize(&self, path: impl AsRef<Path>, len: u64) {
         let mut state = self.state();
         let inode = state.file_at(path.as_ref()).expect("the file to resize exists");
@@ -588,8 +627,8 @@ impl MemDisk {
         inode.pending.clear();
     }
 
-    /// Latent errors: reads of these bytes (rounded to sectors) fail with EIO until the sector is
-    /// written again.
+    /// Simulates latent sector errors: reads of the sectors that cover this range fail with EIO
+    /// until each sector is overwritten.
     pub fn make_unreadable(&self, path: impl AsRef<Path>, offset: u64, len: u64) {
         let mut state = self.state();
         let inode = state.file_at(path.as_ref()).expect("the file to damage exists");
@@ -597,18 +636,18 @@ impl MemDisk {
     }
 }
 
-/// The numbers of the sectors that hold `offset..offset + len`.
+/// Returns the numbers of the sectors that cover `offset..offset + len`.
 fn sector_range(offset: u64, len: u64) -> std::ops::Range<u64> {
     let sector = SECTOR_BYTES as u64;
     offset / sector..(offset + len).div_ceil(sector).max(offset / sector)
 }
 
-/// A poisoned mutex only means that another test thread panicked; the disk itself is whole.
+/// Locks the state, ignoring poisoning: it only means that another test thread panicked.
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// One spelling per path: without `.` and with `..` resolved.
+/// Normalizes a path by removing `.` and resolving `..`.
 fn normal(path: &Path) -> PathBuf {
     let mut out = PathBuf::with_capacity(path.as_os_str().len());
     for part in path.components() {

@@ -1,4 +1,4 @@
-//! Names, directories and locks of a `MemDisk`: its `Disk` side.
+//! The `Disk` implementation of `MemDisk`: file names, directories and locks.
 
 use super::file::MemFile;
 use super::{DirChange, FaultOp, Inode, MemDisk, State, crash, normal};
@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What `free_bytes` says of a disk without a capacity.
+/// The result of `free_bytes` on a disk with unlimited capacity.
 const FREE_BYTES_UNBOUNDED: u64 = 1 << 50;
 
 fn not_found(op: &'static str, path: &Path) -> StorageError {
@@ -127,7 +127,7 @@ impl Disk for MemDisk {
         if !self.list(dir)?.is_empty() {
             return Err(StorageError::io("rmdir", dir, io::ErrorKind::DirectoryNotEmpty.into()));
         }
-        // Directories are durable at once here, so no crash may bring back a name inside this one.
+        // Removing a directory is durable immediately, so a crash must not bring back a file in it.
         self.sync_dir(dir)?;
         self.state().dirs.remove(&normal(dir));
         Ok(())
@@ -144,7 +144,8 @@ impl Disk for MemDisk {
         if let Some(kind) = state.fault(FaultOp::SyncDir, &name) {
             return Err(StorageError::io("sync directory", dir, kind.error()));
         }
-        // A sync that the power cuts has got nowhere in particular: the crash decides.
+        // If the power fails during the sync, the changes stay pending and the crash decides which
+        // survive.
         permit.answer("sync directory", dir)?;
         for op in std::mem::take(&mut state.dir_ops) {
             if op.is_in(&name) {
@@ -188,8 +189,8 @@ impl Disk for MemDisk {
 }
 
 impl State {
-    /// Atomic, and durable at once like the creation of a directory. Changes of the names inside it
-    /// that were not synced stay so.
+    /// Renames a directory. This is atomic and immediately durable, like creating a directory.
+    /// Unsynced changes to the names inside it stay unsynced.
     fn rename_dir(&mut self, from: &Path, to: &Path) -> Result<(), StorageError> {
         if !to.parent().is_some_and(|dir| self.dirs.contains(dir)) {
             return Err(not_found("rename", to));
@@ -229,7 +230,7 @@ impl DiskLock for MemLock {}
 impl Drop for MemLock {
     fn drop(&mut self) {
         let mut state = self.disk.state();
-        // A lock of before the crash must not release its successor's.
+        // A lock from before a crash must not release a newer lock on the same file.
         if state.generation == self.generation {
             state.locks.remove(&self.name);
         }

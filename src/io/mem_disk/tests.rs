@@ -14,7 +14,7 @@ fn create(disk: &MemDisk, path: &str) -> Arc<dyn File> {
     disk.open(Path::new(path), OpenMode::CreateNew).unwrap()
 }
 
-/// A file whose name and contents are durable.
+/// Creates a file whose name and contents are durable.
 fn create_durable(disk: &MemDisk, path: &str, bytes: &[u8]) -> Arc<dyn File> {
     let file = create(disk, path);
     file.write_at(&[bytes], 0).unwrap();
@@ -41,7 +41,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// The same operation on a plain vector.
+/// Applies `op` to a plain vector that models the file.
 fn apply_to_model(model: &mut Vec<u8>, op: &Op) {
     match *op {
         Op::Write { offset, len, byte } if len > 0 => {
@@ -71,8 +71,8 @@ fn apply(file: &dyn File, op: &Op) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// Reads see what was written; a crash keeps all or nothing of it when told so, and whatever
-    /// was synced in any mode.
+    /// Reads see what was written. `CrashMode::All` keeps every write, `CrashMode::None` only the
+    /// synced ones, and no mode loses synced data.
     #[test]
     fn a_file_is_a_vector(ops in vec(op(), 0..25), seed in any::<u64>()) {
         let disk = MemDisk::new(seed);
@@ -99,7 +99,7 @@ proptest! {
         prop_assert_eq!(&disk.fork_crashed(ALL).contents("/file").unwrap(), &model);
         for mode in CrashMode::ALL {
             let left = disk.fork_crashed(CrashPlan { mode, torn: true }).contents("/file").unwrap();
-            // Bytes that no operation since the sync has touched are as they were.
+            // Bytes that no operation has touched since the sync are unchanged.
             for (i, byte) in left.iter().enumerate() {
                 let touched = written_since.iter().any(|op| match *op {
                     Op::Write { offset, len, .. } => {
@@ -131,7 +131,7 @@ proptest! {
     }
 }
 
-/// What remains of three sectors A, B, C written by one write each, by how often.
+/// Returns the distinct outcomes of a crash after three separate writes to the sectors A, B and C.
 fn outcomes(mode: CrashMode, torn: bool) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     for seed in 0..300 {
