@@ -1,4 +1,5 @@
-//! Incoming streams: accept, judge, read until it breaks.
+//! Inbound streams: accepts connections, runs the handshake, and reads frames until the stream
+//! ends.
 
 use super::allowance;
 use super::dial::{HANDSHAKE_TIMEOUT, Stream, pong, silence_max};
@@ -16,10 +17,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// After an accept that failed (out of descriptors, mostly): time for some to be closed.
+/// Pause after a failed accept. The usual cause is a lack of descriptors, so give some time to
+/// close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Takes connections for ever. Aborted with the owner.
+/// Accepts connections until the task is aborted by `Peers::stop`.
 pub async fn run(inner: Arc<Inner>, mut listener: Box<dyn Listener>) {
     loop {
         match listener.accept().await {
@@ -37,7 +39,7 @@ fn start(inner: &Arc<Inner>, connection: Connection) {
     let cancel = Arc::new(Notify::new());
     let Some(number) = inner.inbound().add(cancel.clone()) else {
         let (ctx, addr) = (&inner.ctx, connection.peer);
-        if let Some(left_out) = ctx.strangers_told.take(ctx.io.clock.now(), allowance::host(&addr))
+        if let Some(left_out) = ctx.rejection_log_limit.take(ctx.io.clock.now(), allowance::host(&addr))
         {
             tracing::warn!(
                 "remote-peer-addr" = addr,
@@ -64,18 +66,18 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     let mut reader = FrameReader::new(reader);
     let clock = &*ctx.io.clock;
     let deadline = clock.now() + HANDSHAKE_TIMEOUT;
-    let greeted = match until(clock, deadline, greet(inner, &addr, &mut reader, &mut *writer)).await
+    let outcome = match until(clock, deadline, run_handshake(inner, &addr, &mut reader, &mut *writer)).await
     {
         None => Err(StreamError::Silent),
-        Some(greeted) => greeted,
+        Some(outcome) => outcome,
     };
-    let hello = match greeted {
+    let hello = match outcome {
         Ok(Some(hello)) => hello,
         Ok(None) => return,
-        // Somebody looked whether the port is open.
+        // A connection closed without a handshake is just a port probe.
         Err(StreamError::Closed) => return,
         Err(error) => {
-            if let Some(left_out) = ctx.strangers_told.take(clock.now(), allowance::host(&addr)) {
+            if let Some(left_out) = ctx.rejection_log_limit.take(clock.now(), allowance::host(&addr)) {
                 tracing::warn!(
                     "remote-peer-addr" = addr,
                     %error,
@@ -87,8 +89,8 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         }
     };
     inner.inbound().claim(number, &hello);
-    // The cluster may have bound another directory since the hello was judged: whoever looks again
-    // finds the stream from here on, and what was found before is in the book.
+    // The peer's expected data directory may have changed since the handshake was checked.
+    // `Peers::look_again` finds this stream from now on, and this check covers any earlier change.
     if ctx.book().expected(hello.from).is_some_and(|expected| expected != hello.directory) {
         return;
     }
@@ -99,11 +101,11 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     let met = || PeerEvent::Met { peer: hello.from, peer_urls: hello.peer_urls.clone() };
     match &known {
         Some(peer) => {
-            // It may have moved. Only who has proved to be that member is asked where to.
+            // The peer may have moved. Trust its URLs only if it has proved its identity.
             if !peer.up.load(Relaxed) && ctx.book().published(hello.from).is_some() {
                 (ctx.sink)(met());
             }
-            peer.hurry();
+            peer.dial_now();
         }
         None => (ctx.sink)(met()),
     }
@@ -121,8 +123,9 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     }
 }
 
-/// The acceptor's half of the handshake. `None`: refused, and everybody has been told.
-async fn greet(
+/// Runs the acceptor's side of the handshake. Returns `None` if the connection is finished, because
+/// it only asked for the member list or because a refusal was sent.
+async fn run_handshake(
     inner: &Inner,
     addr: &str,
     reader: &mut FrameReader,
@@ -134,8 +137,8 @@ async fn greet(
     let mut hello = match reader.greeting(clock).await? {
         Greeting::Hello(hello) => hello,
         Greeting::Question { .. } => {
-            if ctx.questions.take(clock.now(), allowance::host(addr)).is_some() {
-                answer(ctx, writer).await?;
+            if ctx.roster_limit.take(clock.now(), allowance::host(addr)).is_some() {
+                send_roster(ctx, writer).await?;
             }
             return Ok(None);
         }
@@ -161,9 +164,9 @@ async fn greet(
     };
     if let Verdict::Refuse(refusal) = verdict {
         if let Refusal::NotMet { id } = refusal {
-            // It seems to have started.
+            // The new member seems to have started, so dial it now.
             if let Some(peer) = inner.peer(id) {
-                peer.hurry();
+                peer.dial_now();
             }
             write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, HANDSHAKE_TIMEOUT)
                 .await?;
@@ -177,7 +180,7 @@ async fn greet(
             Refusal::ClusterIdMismatch { .. } => "cluster ID mismatch".to_owned(),
             ref other => other.to_string(),
         };
-        if let Some(left_out) = ctx.strangers_told.take(clock.now(), allowance::host(addr)) {
+        if let Some(left_out) = ctx.rejection_log_limit.take(clock.now(), allowance::host(addr)) {
             tracing::warn!(
                 "remote-peer-id" = %hello.from,
                 "remote-peer-addr" = addr,
@@ -203,8 +206,8 @@ async fn greet(
     Ok(Some(hello))
 }
 
-/// Tells a stranger who is in the cluster.
-async fn answer(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), StreamError> {
+/// Sends the member list to an unauthenticated caller.
+async fn send_roster(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), StreamError> {
     let protocol_version = ctx.book().cluster_version().0;
     let roster = Roster {
         protocol_version,
@@ -233,7 +236,8 @@ async fn read(
             Ok(payload) => payload,
             Err(error) => return error,
         };
-        // Looked up each time: the peer may have been set after the stream was accepted.
+        // Look the peer up for each frame, because it may have been added after the stream was
+        // accepted.
         if let Some(peer) = inner.peer(hello.from) {
             let len = (payload.len() + FRAME_HEADER_BYTES) as u64;
             peer.counters.received_bytes.fetch_add(len, Relaxed);
@@ -258,7 +262,8 @@ async fn read(
     }
 }
 
-/// A member speaks for itself, and only to this one.
+/// Returns whether all Raft messages in the frame are from the stream's peer and addressed to this
+/// member.
 fn is_genuine(frame: &PeerFrame, from: NodeId, local: NodeId) -> bool {
     match frame {
         PeerFrame::Raft(messages) => messages.iter().all(|m| m.from == from && m.to == local),

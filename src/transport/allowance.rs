@@ -1,7 +1,8 @@
-//! How often something may happen that others bring about: questions that are answered, lines in
-//! the log. So many per span of time, all together or per name, and what is beyond is counted.
+//! Rate limiting for work that remote parties trigger, such as answering member list requests and
+//! writing log lines. It limits the events per time window, in total and per name, and counts the
+//! refused ones.
 //!
-//! Bounded itself: it remembers `NAMES_MAX` names at most, and forgets all of them at once.
+//! Its memory is bounded: on reaching `NAMES_MAX` names, it forgets all of them.
 
 use crate::io::Mono;
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 const NAMES_MAX: usize = 1024;
 
-/// See the module's documentation.
+/// A fixed-window rate limiter with a total limit and a limit per name.
 #[derive(Debug)]
 pub struct Allowance {
     span: Duration,
@@ -28,12 +29,14 @@ struct State {
 }
 
 impl Allowance {
-    /// In each `span`: `total` times, and `each` time for one name.
+    /// Creates a limiter that allows `total` events per `span`, and at most `each` of them for one
+    /// name.
     pub fn new(span: Duration, total: u32, each: u32) -> Allowance {
         Allowance { span, total, each, state: Mutex::default() }
     }
 
-    /// Whether it may happen once more; then how often it did not since it last might.
+    /// Returns `None` if this event exceeds a limit. Otherwise returns the number of events refused
+    /// since the last allowed one.
     pub fn take(&self, now: Mono, name: &str) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.since.is_none_or(|since| now.since(since) >= self.span) {
@@ -54,7 +57,7 @@ impl Allowance {
     }
 }
 
-/// The host of `host:port`: one machine has many ports.
+/// Returns the host of `host:port`, so that all connections from one machine share a limit.
 pub fn host(addr: &str) -> &str {
     addr.rsplit_once(':').map_or(addr, |(host, _)| host)
 }

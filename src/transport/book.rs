@@ -1,20 +1,21 @@
-//! Whom this member would talk to, and what others have said of this member itself. Pure: the
-//! simulator's first tier runs it too.
+//! The peers that this member accepts, and the peers that have refused it. This module does no I/O,
+//! so the simulator's `members` tier runs it too.
 //!
-//! Promises: it knows whom the membership names, and nobody else; what a stranger says leaves
-//! nothing here. It does not judge (`handshake` does), nor does it know addresses.
+//! The book records only members of the cluster, so an unknown peer cannot add anything to it. It
+//! holds no addresses to dial, and `handshake` makes the decisions.
 
 use super::handshake::{Hello, Mark};
 use crate::types::version::{ClusterVersion, QUORATE_VERSION};
 use crate::types::{Incarnation, Member, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is known of one peer.
+/// What this member knows about one peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Known {
-    /// As the cluster has agreed on it.
+    /// The incarnation that the peer has published in the root group.
     published: Option<Incarnation>,
-    /// As it was met at its own address, while nothing was published.
+    /// The directory seen when the peer was first dialed, which is used until it publishes an
+    /// incarnation.
     pinned: Option<Mark>,
 }
 
@@ -22,44 +23,47 @@ struct Known {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Release {
-    /// For example `0.2.0`.
+    /// The release's version number, for example `0.2.0`.
     pub name: String,
-    /// The newest cluster version that it supports.
+    /// The newest cluster version that the release supports.
     pub supported: ClusterVersion,
 }
 
 impl Release {
-    /// This build.
+    /// Returns the release of this build.
     pub fn own() -> Release {
         Release { name: QUORATE_VERSION.to_string(), supported: ClusterVersion::LATEST }
     }
 }
 
-/// Far more than a version number needs. The name ends up in metrics and on terminals.
+/// Maximum length of a peer's release name, which appears in metrics and on terminals. Real version
+/// numbers are far shorter.
 const RELEASE_NAME_MAX: usize = 32;
 
-/// See the module's documentation. The node keeps it up to date as membership is applied.
+/// What the handshake needs to know about the cluster's members. The node updates it as membership
+/// changes are applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerBook {
     known: BTreeMap<NodeId, Known>,
     removed: BTreeSet<NodeId>,
     admits_unknown: bool,
-    /// For those who ask before they belong here.
+    /// The member list to send to members that are about to join.
     roster: Vec<Member>,
-    /// Who refuses this member for what it is, and has not taken it since.
+    /// Peers that have refused this member as removed or wiped, and have not accepted it since.
     refused_by: BTreeSet<NodeId>,
     cluster_version: ClusterVersion,
-    /// As of the last time that each member answered at its own address.
+    /// The release of each member, as of the last handshake in which this member dialed it.
     releases: BTreeMap<NodeId, Release>,
 }
 
 impl PeerBook {
+    /// Creates a book that knows no peers.
     pub fn new() -> PeerBook {
         PeerBook::default()
     }
 
-    /// A member, with its incarnation once that is published. Takes back a removal (a re-added
-    /// id). A published incarnation replaces a pinned directory.
+    /// Adds or updates a member, with its incarnation if it has published one. This undoes a
+    /// removal of the same ID. A published incarnation replaces a pinned directory.
     pub fn add(&mut self, id: NodeId, published: Option<Incarnation>) {
         self.removed.remove(&id);
         let known = self.known.entry(id).or_default();
@@ -69,7 +73,7 @@ impl PeerBook {
         }
     }
 
-    /// No member any more: it is refused, and told why.
+    /// Marks a member as removed. Its connections are then refused with `Refusal::RemovedMember`.
     pub fn remove(&mut self, id: NodeId) {
         self.known.remove(&id);
         self.refused_by.remove(&id);
@@ -77,73 +81,80 @@ impl PeerBook {
         self.removed.insert(id);
     }
 
-    /// Lets go of everybody that is not in the membership, as of one that is newer than what was
-    /// only heard of.
+    /// Forgets all peers for which `is_member` is false. Use it when a newer membership replaces
+    /// one that was only reported by another member.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.known.retain(|id, _| is_member(*id));
         self.refused_by.retain(|id| is_member(*id));
         self.releases.retain(|id, _| is_member(*id));
     }
 
-    /// Peers whose release does not support it are refused.
+    /// Sets the cluster version. Peers whose release does not support it are refused.
     pub fn set_cluster_version(&mut self, version: ClusterVersion) {
         self.cluster_version = version;
     }
+    /// Returns the cluster version that peers must support.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.cluster_version
     }
 
-    /// Remembers the release of a member that has answered at its own address.
+    /// Records the release of a member that has replied at its own peer URL.
     pub fn note_release(&mut self, hello: &Hello) {
         let is_of_name = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-');
         let name = hello.server_version.chars().take_while(is_of_name).take(RELEASE_NAME_MAX);
         let supported = ClusterVersion(hello.protocol_version);
         self.releases.insert(hello.from, Release { name: name.collect(), supported });
     }
+    /// Returns the release that a member last reported, if any.
     pub fn release(&self, id: NodeId) -> Option<&Release> {
         self.releases.get(&id)
     }
 
-    /// Whether an id that is neither a member nor removed may talk without a proof. For a member
-    /// that is about to join and has nobody to ask who is in the cluster.
+    /// Sets whether to accept, without proof, IDs that are neither members nor removed. A joining
+    /// member needs this if it could not fetch the member list.
     pub fn admit_unknown(&mut self, admit: bool) {
         self.admits_unknown = admit;
     }
+    /// Returns whether unknown IDs are accepted without proof.
     pub fn admits_unknown(&self) -> bool {
         self.admits_unknown
     }
 
-    /// The membership as those are told who are about to join: without incarnations.
+    /// Sets the member list to send to joining members. Incarnations are stripped from it.
     pub fn set_roster<'a>(&mut self, members: impl IntoIterator<Item = &'a Member>) {
         let row = |member: &Member| Member { incarnation: None, ..member.clone() };
         self.roster = members.into_iter().map(row).collect();
     }
 
+    /// Returns the member list for joining members, without incarnations.
     pub fn roster(&self) -> &[Member] {
         &self.roster
     }
 
+    /// Returns whether `id` is a current member.
     pub fn is_known(&self, id: NodeId) -> bool {
         self.known.contains_key(&id)
     }
 
+    /// Returns whether `id` was removed from the cluster.
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.removed.contains(&id)
     }
 
-    /// The incarnation that the cluster has agreed on: known to members, and to nobody else.
+    /// Returns the incarnation that a member has published. It is a secret that only members know.
     pub fn published(&self, id: NodeId) -> Option<Incarnation> {
         self.known.get(&id)?.published
     }
 
-    /// The directory that the peer must have, if any is fixed.
+    /// Returns the mark of the data directory that the peer must have, if it is published or
+    /// pinned.
     pub fn expected(&self, id: NodeId) -> Option<Mark> {
         let known = self.known.get(&id)?;
         known.published.map(Mark::of).or(known.pinned)
     }
 
-    /// A member was met at its own address: if nothing is known of its directory, this is it from
-    /// now on.
+    /// Records the directory of a member that has replied at its own peer URL, unless its directory
+    /// is already known.
     pub fn pin(&mut self, id: NodeId, directory: Mark) {
         if let Some(known) = self.known.get_mut(&id)
             && known.published.is_none()
@@ -152,9 +163,9 @@ impl PeerBook {
         }
     }
 
-    /// `peer` says that member `me`, which this is, was removed or has lost its disk. True when most
-    /// of the other members say so: they cannot have agreed on it without knowing it, and one alone
-    /// may be mistaken, or be somebody else.
+    /// Records that `peer` has refused this member, `me`, as removed or wiped. Returns true once a
+    /// majority of the other members have done so. A single peer may be mistaken or an impostor,
+    /// but a majority shows that the cluster has agreed.
     pub fn refused_by(&mut self, me: NodeId, peer: NodeId) -> bool {
         if self.is_known(peer) {
             self.refused_by.insert(peer);
@@ -163,7 +174,7 @@ impl PeerBook {
         self.refused_by.len() > others / 2
     }
 
-    /// `peer` has taken this member for what it is.
+    /// Records that `peer` has accepted this member, which cancels its earlier refusal.
     pub fn accepted_by(&mut self, peer: NodeId) {
         self.refused_by.remove(&peer);
     }

@@ -1,4 +1,5 @@
-//! The outgoing stream to one peer: dial, greet, write until it breaks, wait, dial again.
+//! The outbound stream to one peer: dials, runs the handshake, writes until the stream breaks, and
+//! retries with backoff.
 
 use super::frame::{Greeting, PeerFrame, decode_peer_frame};
 use super::handshake::{Refusal, Side, StreamKind, Verdict, judge_reply};
@@ -13,22 +14,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// A packet to a host that is off may never be answered.
+/// Timeout for connecting. A host that is powered off may never answer.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the whole handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A stream that lived shorter has not proved anything: the back-off goes on where it was.
-const PROVEN_AFTER: Duration = Duration::from_secs(1);
-const UNREACHED_TOLD_AFTER: Duration = Duration::from_secs(1);
+/// A stream must last this long to reset the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Between two attempts even when the peer says hello: others can say so, too.
-const HURRY_MIN: Duration = Duration::from_millis(10);
+/// Minimum delay between two attempts even if the peer has just connected, because anyone can claim
+/// to be the peer.
+const REDIAL_DELAY_MIN: Duration = Duration::from_millis(10);
+/// Interval between pings on an outbound stream.
 pub const PING_EVERY: Duration = Duration::from_secs(1);
-/// A bulk stream without bulk is closed.
+/// A bulk stream is closed after being idle for this long.
 const BULK_IDLE: Duration = Duration::from_secs(30);
 
-/// How long a stream may be silent before it counts as dead. Bulk may sit in the buffers of a
-/// slow link for long.
+/// Returns how long a stream may be silent before it counts as dead. Bulk data may sit in the
+/// buffers of a slow link for a long time.
 pub fn silence_max(kind: StreamKind) -> Duration {
     match kind {
         StreamKind::Messages => Duration::from_secs(5),
@@ -36,7 +40,7 @@ pub fn silence_max(kind: StreamKind) -> Duration {
     }
 }
 
-/// Waiting times between attempts: doubling, and never in step with other members.
+/// Exponential backoff between attempts, with jitter so that members do not retry in step.
 struct Backoff {
     next: Duration,
     prng: Prng,
@@ -47,7 +51,7 @@ impl Backoff {
         self.next = BACKOFF_MIN;
     }
 
-    /// Between half and all of the present step.
+    /// Returns a random delay between half and all of the current step, and doubles the step.
     fn step(&mut self) -> Duration {
         let nanos = u64::try_from(self.next.as_nanos()).expect("back-off is seconds at most");
         self.next = (self.next * 2).min(BACKOFF_MAX);
@@ -60,18 +64,18 @@ pub(super) enum DialError {
     Refused,
 }
 
-/// What the log says of a peer that cannot be reached: nothing of the moments in which members
-/// start, then why, and since when.
-struct Unreached {
+/// Logs rate-limited warnings about an unreachable peer, with the cause and the duration. It
+/// ignores the first second, in which the peer may still be starting.
+struct UnreachableWarning {
     since: Mono,
-    told: Seldom,
+    throttle: Seldom,
 }
 
-impl Unreached {
-    fn tell(&self, peer: &Peer, addr: &str, error: &StreamError, now: Mono) {
+impl UnreachableWarning {
+    fn log(&self, peer: &Peer, addr: &str, error: &StreamError, now: Mono) {
         let down = now.since(self.since);
-        if down >= UNREACHED_TOLD_AFTER
-            && let Some(Told { left_out }) = self.told.again(now)
+        if down >= WARN_UNREACHABLE_AFTER
+            && let Some(Told { left_out }) = self.throttle.again(now)
         {
             tracing::warn!(
                 "remote-peer-id" = %peer.id,
@@ -90,30 +94,31 @@ pub(super) struct Stream {
     pub writer: Box<dyn WriteHalf>,
 }
 
-/// Keeps the stream of one kind to one peer up. Never returns; aborted with the peer.
+/// Keeps one kind of stream to one peer connected. It never returns, and is aborted when the peer
+/// is removed.
 pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
-    let lane = peer.lane(kind);
+    let stream_queue = peer.stream_queue(kind);
     let mut backoff = Backoff { next: BACKOFF_MIN, prng: Prng::new(ctx.io.entropy.u64()) };
     let mut attempt = 0;
-    let mut unreached = Unreached { since: ctx.io.clock.now(), told: Seldom::new() };
+    let mut warning = UnreachableWarning { since: ctx.io.clock.now(), throttle: Seldom::new() };
     loop {
-        lane.outbox.open();
+        stream_queue.outbox.open();
         if kind == StreamKind::Bulk {
-            while lane.outbox.is_empty() {
-                lane.outbox.wake.notified().await;
+            while stream_queue.outbox.is_empty() {
+                stream_queue.outbox.wake.notified().await;
             }
         }
         let addrs = peer.addrs();
         let Some(addr) = addrs.get(attempt % addrs.len().max(1)) else {
-            lane.outbox.close();
+            stream_queue.outbox.close();
             report_lost(&ctx, &peer, kind);
-            lane.changed.notified().await;
+            stream_queue.changed.notified().await;
             continue;
         };
         attempt += 1;
         let connected = biased_select! {
             connected = connect(&ctx, &peer, kind, addr) => connected,
-            () = lane.changed.notified() => {
+            () = stream_queue.changed.notified() => {
                 backoff.reset();
                 continue;
             },
@@ -121,28 +126,28 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
         match connected {
             Ok(stream) => {
                 let since = ctx.io.clock.now();
-                let why = converse(&ctx, &peer, kind, stream).await;
+                let why = run_stream(&ctx, &peer, kind, stream).await;
                 tracing::info!(
                     "remote-peer-id" = %peer.id,
                     ?kind,
                     error = %why,
                     "lost TCP streaming connection with remote peer"
                 );
-                if ctx.io.clock.now().since(since) >= PROVEN_AFTER {
+                if ctx.io.clock.now().since(since) >= STABLE_AFTER {
                     backoff.reset();
                 }
-                unreached = Unreached { since: ctx.io.clock.now(), told: Seldom::new() };
-                // The address that worked is the first to try again.
+                warning = UnreachableWarning { since: ctx.io.clock.now(), throttle: Seldom::new() };
+                // Retry the address that worked first.
                 attempt -= 1;
             }
             Err(DialError::Refused) => {}
-            // The other lane has the same to say.
+            // Log only for the message stream, because the bulk stream would report the same error.
             Err(DialError::Stream(error)) if kind == StreamKind::Messages => {
-                unreached.tell(&peer, addr, &error, ctx.io.clock.now());
+                warning.log(&peer, addr, &error, ctx.io.clock.now());
             }
             Err(DialError::Stream(_)) => {}
         }
-        peer.counters.send_failures.fetch_add(lane.outbox.close(), Relaxed);
+        peer.counters.send_failures.fetch_add(stream_queue.outbox.close(), Relaxed);
         report_lost(&ctx, &peer, kind);
         if kind == StreamKind::Messages {
             (ctx.sink)(PeerEvent::Unreachable { peer: peer.id });
@@ -154,29 +159,29 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
     }
 }
 
-/// Waits for the next attempt; meanwhile tells the owner of what is dropped. True when the
-/// address has changed or the peer has shown that it is alive.
+/// Waits until `at` for the next attempt, and reports dropped messages in the meantime. Returns
+/// true if it ended early, because the address changed or the peer showed that it is alive.
 async fn wait(ctx: &Context, peer: &Peer, kind: StreamKind, at: Mono) -> bool {
-    let lane = peer.lane(kind);
-    let soonest = ctx.io.clock.now() + HURRY_MIN;
+    let stream_queue = peer.stream_queue(kind);
+    let soonest = ctx.io.clock.now() + REDIAL_DELAY_MIN;
     loop {
         biased_select! {
-            () = lane.changed.notified() => return true,
-            () = lane.hurry.notified() => {
+            () = stream_queue.changed.notified() => return true,
+            () = stream_queue.dial_now.notified() => {
                 ctx.io.clock.sleep_until(soonest.min(at)).await;
                 return true;
             },
             () = ctx.io.clock.sleep_until(at) => return false,
-            () = lane.outbox.wake.notified() => {
+            () = stream_queue.outbox.wake.notified() => {
                 report_lost(ctx, peer, kind);
             },
         }
     }
 }
 
-/// One event for everything dropped since the last one. Whether there was any.
+/// Emits one event if any messages were dropped since the last call, and returns whether it did.
 fn report_lost(ctx: &Context, peer: &Peer, kind: StreamKind) -> bool {
-    let lost = peer.lane(kind).outbox.take_lost();
+    let lost = peer.stream_queue(kind).outbox.take_lost();
     if lost {
         (ctx.sink)(match kind {
             StreamKind::Messages => PeerEvent::Unreachable { peer: peer.id },
@@ -202,15 +207,15 @@ pub(super) async fn connect(
     let mut stream =
         Stream { reader: FrameReader::new(connection.reader), writer: connection.writer };
     let deadline = clock.now() + HANDSHAKE_TIMEOUT;
-    match until(clock, deadline, greet(ctx, peer, kind, &mut stream)).await {
+    match until(clock, deadline, run_handshake(ctx, peer, kind, &mut stream)).await {
         None => Err(DialError::Stream(StreamError::Silent)),
         Some(Err(error)) => Err(error),
         Some(Ok(())) => Ok(stream),
     }
 }
 
-/// The dialer's half of the handshake.
-async fn greet(
+/// Runs the dialer's side of the handshake.
+async fn run_handshake(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
@@ -218,10 +223,10 @@ async fn greet(
 ) -> Result<(), DialError> {
     let nonce = ctx.io.entropy.u64();
     let hello = ctx.local.hello(peer.id, kind, nonce);
-    let mut answer = say(ctx, stream, Greeting::Hello(hello.clone())).await?;
-    if let Greeting::Again { nonce: drawn } = answer {
-        let hello = ctx.local.proven(&ctx.book(), Side::Dialer, drawn, hello);
-        answer = say(ctx, stream, Greeting::Hello(hello)).await?;
+    let mut answer = exchange(ctx, stream, Greeting::Hello(hello.clone())).await?;
+    if let Greeting::Again { nonce: peer_nonce } = answer {
+        let hello = ctx.local.proven(&ctx.book(), Side::Dialer, peer_nonce, hello);
+        answer = exchange(ctx, stream, Greeting::Hello(hello)).await?;
     }
     let Greeting::Reply(reply) = answer else {
         return Err(DialError::Stream(StreamError::Ended(
@@ -234,7 +239,7 @@ async fn greet(
         ctx.book().note_release(&reply.hello);
     }
     if verdict == Verdict::Accept {
-        // Whatever it thinks of us: here it is at home.
+        // The peer replied at its own address, so pin its directory even if it refuses this member.
         ctx.book().pin(peer.id, reply.hello.directory);
     }
     let (by, refusal) = match (verdict, reply.verdict) {
@@ -247,7 +252,7 @@ async fn greet(
             ),
         ) => (RefusedBy::Peer, refusal),
         (Verdict::Refuse(refusal), _) => (RefusedBy::Us, refusal),
-        // It will look for us at our address, and then take us.
+        // The peer will dial this member's address, and accept it after that.
         (Verdict::Accept, Verdict::Refuse(Refusal::NotMet { .. })) => {
             return Err(DialError::Refused);
         }
@@ -282,7 +287,7 @@ async fn greet(
     Err(DialError::Refused)
 }
 
-async fn say(
+async fn exchange(
     ctx: &Context,
     stream: &mut Stream,
     greeting: Greeting,
@@ -292,9 +297,9 @@ async fn say(
     stream.reader.greeting(&*ctx.io.clock).await.map_err(DialError::Stream)
 }
 
-/// Writes what is queued and listens for pongs, until something breaks.
-async fn converse(ctx: &Context, peer: &Peer, kind: StreamKind, mut stream: Stream) -> StreamError {
-    let lane = peer.lane(kind);
+/// Writes queued messages and reads pongs until the stream fails. Returns the cause.
+async fn run_stream(ctx: &Context, peer: &Peer, kind: StreamKind, mut stream: Stream) -> StreamError {
+    let stream_queue = peer.stream_queue(kind);
     if kind == StreamKind::Messages {
         tracing::info!(
             "local-member-id" = %ctx.local.node,
@@ -305,9 +310,9 @@ async fn converse(ctx: &Context, peer: &Peer, kind: StreamKind, mut stream: Stre
         (ctx.sink)(PeerEvent::Up { peer: peer.id });
     }
     let why = biased_select! {
-        why = listen(ctx, peer, kind, &mut stream.reader) => why,
-        why = speak(ctx, peer, kind, &mut *stream.writer) => why,
-        () = lane.changed.notified() => StreamError::Ended("the peer's address has changed"),
+        why = read_pongs(ctx, peer, kind, &mut stream.reader) => why,
+        why = write_messages(ctx, peer, kind, &mut *stream.writer) => why,
+        () = stream_queue.changed.notified() => StreamError::Ended("the peer's address has changed"),
     };
     if kind == StreamKind::Messages {
         peer.up.store(false, Relaxed);
@@ -316,7 +321,7 @@ async fn converse(ctx: &Context, peer: &Peer, kind: StreamKind, mut stream: Stre
     why
 }
 
-async fn listen(
+async fn read_pongs(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
@@ -329,7 +334,7 @@ async fn listen(
         match payload.and_then(|payload| Ok(decode_peer_frame(&payload)?)) {
             Ok(PeerFrame::Pong { at, wall_ms }) if kind == StreamKind::Messages => {
                 let rtt = clock.now().since(Mono(at));
-                // It said so about half a round trip ago.
+                // The peer read its clock about half a round trip ago.
                 let there = Duration::from_millis(wall_ms) + rtt / 2;
                 let clock_apart = there.abs_diff(Duration::from_millis(clock.wall_ms()));
                 (ctx.sink)(PeerEvent::RoundTrip { peer: peer.id, took: rtt, clock_apart });
@@ -345,18 +350,19 @@ async fn listen(
     }
 }
 
-async fn speak(
+async fn write_messages(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
     writer: &mut dyn WriteHalf,
 ) -> StreamError {
     let clock = &*ctx.io.clock;
-    let outbox: &Outbox = &peer.lane(kind).outbox;
+    let outbox: &Outbox = &peer.stream_queue(kind).outbox;
     let (mut items, mut buf) = (Vec::new(), BytesMut::new());
     let mut next_ping = clock.now();
     let mut last_used = next_ping;
-    // What was lost before this stream stood has been told otherwise.
+    // Clear the losses from before this stream connected, so that they are not logged as an
+    // overload.
     report_lost(ctx, peer, kind);
     let overloaded = Seldom::new();
     loop {
@@ -385,7 +391,7 @@ async fn speak(
             return StreamError::Ended("closed an idle bulk transfer stream");
         }
         if now >= next_ping {
-            // What a burst has made it grow to goes back.
+            // Free the capacity that a burst added to the buffer.
             buf = BytesMut::from(&buf[..]);
             put_peer_frame(&PeerFrame::Ping(now.0), &mut buf);
             next_ping = now + PING_EVERY;
@@ -399,7 +405,7 @@ async fn speak(
         }
         let bytes = buf.split().freeze();
         let len = bytes.len() as u64;
-        // No deadline: a peer that takes nothing answers no ping, and `listen` gives up.
+        // No deadline is needed: a peer that stops reading answers no pings, so `read_pongs` times out.
         if let Err(error) = writer.write_all(bytes).await {
             return error.into();
         }
@@ -407,7 +413,7 @@ async fn speak(
     }
 }
 
-/// For a pong on the other end's stream.
+/// Replies to a ping on an inbound stream.
 pub async fn pong(
     ctx: &Context,
     kind: StreamKind,

@@ -1,8 +1,8 @@
-//! What two members put into one frame (`codec::frame` is what is around it).
+//! The payload of a frame between two members. `codec::frame` adds the length and checksum.
 //!
-//! `tag | contents`: Raft messages one after the other to the end of the frame, the node's own
-//! bytes as they are, or a timestamp that comes back. Messages of all groups share a frame, so
-//! that a thousand quiet groups cost one packet.
+//! A payload is `tag | contents`. The contents are Raft messages up to the end of the frame, opaque
+//! bytes from the node layer, or a timestamp to echo. Messages of all groups share a frame, so that
+//! a thousand idle groups cost one packet.
 
 use super::handshake::{
     Hello, HelloReply, decode_hello, decode_hello_reply, encode_hello, encode_hello_reply,
@@ -18,44 +18,56 @@ const RAFT: u8 = 1;
 const NODE: u8 = 2;
 const PING: u8 = 3;
 const PONG: u8 = 4;
-/// These two open a stream and are never seen later. The first byte after the frame header of a
-/// stream is the first thing that tells a peer from a browser.
+/// Tags of the handshake, which appear only at the start of a stream. The first payload byte is the
+/// first thing that distinguishes a peer from a browser.
 const HELLO: u8 = 0x51;
 const HELLO_REPLY: u8 = 0x52;
-/// These two are all that a stream of theirs carries.
+/// Tags of the member list request and its reply, which use a connection of their own.
 const QUESTION: u8 = 0x53;
 const ROSTER: u8 = 0x54;
-/// Between the two hellos of a dialer.
+/// Tag of the acceptor's challenge, sent between the dialer's two hellos.
 const AGAIN: u8 = 0x55;
 
+/// A frame on a stream that has completed the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerFrame {
-    /// Messages of any groups, in order.
+    /// Raft messages of any groups, in order.
     Raft(Vec<Message>),
-    /// What the node layers say to each other, in their own encoding.
+    /// A message between the node layers, opaque to the transport.
     Node(Bytes),
-    /// The sender's clock, to be sent back. The transport's own; owners never see it.
+    /// The sender's monotonic time, to be echoed. Pings are internal to the transport.
     Ping(u64),
-    /// What was in the ping, and what time it is there (`Clock::wall_ms`).
-    Pong { at: u64, wall_ms: u64 },
+    /// The reply to a ping.
+    Pong {
+        /// The timestamp from the ping.
+        at: u64,
+        /// The replying member's wall clock (`Clock::wall_ms`).
+        wall_ms: u64,
+    },
 }
 
-/// The first frame in each direction.
+/// A frame of the handshake or of a member list request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Greeting {
+    /// The dialer's introduction. It is sent twice, the second time with proofs.
     Hello(Hello),
-    /// The acceptor's number: say hello once more, with proofs about it.
+    /// The acceptor's challenge, which asks the dialer to repeat its hello with proofs.
     Again {
+        /// The acceptor's nonce, which the proofs must cover.
         nonce: u64,
     },
+    /// The acceptor's introduction and its verdict.
     Reply(HelloReply),
-    /// Instead of a hello: who is in the cluster?
+    /// A request for the member list, sent instead of a hello.
     Question {
+        /// The newest cluster version that the sender supports.
         protocol_version: u32,
     },
+    /// The reply to `Question`.
     Roster(Roster),
 }
 
+/// Appends the payload of a frame.
 pub fn encode_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
     match frame {
         PeerFrame::Raft(messages) => {
@@ -80,6 +92,7 @@ pub fn encode_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
     }
 }
 
+/// Decodes what `encode_peer_frame` wrote.
 pub fn decode_peer_frame(payload: &Bytes) -> Result<PeerFrame, DecodeError> {
     let r = &mut Reader::new(payload);
     let unknown = r.error("known kind of frame");
@@ -100,6 +113,7 @@ pub fn decode_peer_frame(payload: &Bytes) -> Result<PeerFrame, DecodeError> {
     Ok(frame)
 }
 
+/// Appends the payload of a greeting frame.
 pub fn encode_greeting(greeting: &Greeting, out: &mut BytesMut) {
     match greeting {
         Greeting::Hello(hello) => {
@@ -125,6 +139,7 @@ pub fn encode_greeting(greeting: &Greeting, out: &mut BytesMut) {
     }
 }
 
+/// Decodes what `encode_greeting` wrote.
 pub fn decode_greeting(payload: &Bytes) -> Result<Greeting, DecodeError> {
     let r = &mut Reader::new(payload);
     let unknown = r.error("greeting");
@@ -140,9 +155,12 @@ pub fn decode_greeting(payload: &Bytes) -> Result<Greeting, DecodeError> {
     Ok(greeting)
 }
 
-/// Whether a message may overtake entries: small, and elections, commit or reads wait for it.
-/// Appends never overtake each other, not even empty ones: the follower would refuse one whose
-/// predecessor is still after it. Nor does the news of their commit, which it would ignore.
+/// Returns whether a message may overtake queued entries. Such messages are small, and elections,
+/// commits or reads wait for them.
+///
+/// Appends never overtake each other, even empty ones, because the follower would reject an append
+/// that arrives before its predecessor. `Committed` does not overtake them either, because the
+/// follower would ignore it.
 pub fn is_urgent(message: &Message) -> bool {
     !matches!(
         message.body,
@@ -153,7 +171,7 @@ pub fn is_urgent(message: &Message) -> bool {
     )
 }
 
-/// What a message weighs in a queue bounded by bytes.
+/// Returns the approximate size of a message, for the byte limit of a queue.
 pub fn message_cost(message: &Message) -> usize {
     const FIXED: usize = 64;
     FIXED

@@ -1,35 +1,37 @@
-//! Who may talk to whom, before anything is said. Pure: the simulator's first tier runs it too.
+//! The peer handshake, which decides whether two members may exchange messages. This module does no
+//! I/O, so the simulator's `members` tier runs it too.
 //!
-//! The dialer sends `Hello`, the acceptor judges it and answers `HelloReply`: who it is itself,
-//! and its verdict. The dialer then judges the acceptor by the same rules. Only when both accept
-//! does the first frame pass. A refusal names both sides of what does not match, so that each log
-//! tells the whole story.
+//! The dialer sends `Hello`. The acceptor checks it and answers with `HelloReply`, which holds its
+//! own identity and its verdict. The dialer then checks the acceptor by the same rules. Frames flow
+//! only if both sides accept. A refusal contains both of the mismatched values, so that either
+//! member's log output explains it.
 //!
-//! Why incarnations? A member's id follows from its URLs, so a member whose disk was wiped comes
-//! back under its old id with an empty log, and would vote a second time. Its data directory's
-//! random number tells it apart.
+//! A member's ID is derived from its URLs, so a member whose disk was wiped returns with its old ID
+//! and an empty log, and could vote twice in one term. Its *incarnation*, the random ID of its data
+//! directory, reveals this.
 //!
-//! That number is also what members know and nobody else: it is published in the cluster's log and
-//! never said on the wire. What is said is its *mark*, and *proofs* that the speaker knows it, each
-//! about two numbers that both sides have just drawn, so that none can be said again elsewhere:
+//! The incarnation also serves as a secret that only members know. It is published in the root
+//! group's log, and never sent in a handshake. A member sends only its *mark* (a hash of the
+//! incarnation) and *proofs* that it knows the incarnation. Each proof covers a fresh nonce from
+//! both sides, so it cannot be replayed:
 //!
 //! ```text
 //!   dialer                                        acceptor
-//!   Hello(n) ------------------------------------>  another cluster's: told at once
+//!   Hello(n) ------------------------------------>  wrong cluster: refused at once
 //!            <---------------------------- Again(m)
-//!   Hello(n, proofs about n and m) -------------->  judged
+//!   Hello(n, proofs over n and m) --------------->  checked
 //!            <-- HelloReply(m, proofs, verdict) --
 //! ```
 //!
-//! | who it says it is | is believed |
+//! | the peer claims to be | it is accepted if |
 //! |---|---|
-//! | a member that has published its incarnation | when it proves to know it |
-//! | a member that has not | with the directory it was last met with at its own address |
-//! | nobody that is known here | when it proves to know *this* member's incarnation: it has read the cluster's log, and this member lags behind it |
+//! | a member that has published its incarnation | it proves that it knows that incarnation |
+//! | a member that has not published one | it has the directory that was seen when it was dialed at its peer URL |
+//! | an unknown member | it proves that it knows *this* member's incarnation, so it has read the cluster's log and this member is lagging |
 //!
-//! So a stranger is refused and leaves nothing, and a refusal counts for something only from whom
-//! it should come (`PeerBook::refused_by`). Against who reads or changes the streams of others, or
-//! sits at the address of a member that has never started, there is TLS.
+//! Any other peer is refused and leaves no state behind, and refusals count only if they come from
+//! members (`PeerBook::refused_by`). Only TLS protects against an attacker who reads or alters
+//! streams, or who listens at the address of a member that has never started.
 
 pub use super::book::PeerBook;
 use crate::codec::varint::{put_bytes, put_strings, put_varint};
@@ -45,21 +47,24 @@ pub const PROTOCOL_VERSION: u32 = ClusterVersion::LATEST.0;
 /// The oldest version that this build still understands.
 pub const PROTOCOL_VERSION_MIN: u32 = 1;
 
+/// The purpose of a stream between two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKind {
     /// Raft and node messages.
     Messages,
-    /// Snapshots and whatever else may take its time.
+    /// Snapshots and other transfers that are not latency-sensitive.
     Bulk,
-    /// Clients' requests that are passed on, and their answers: no frames (`tunnel`).
+    /// Relayed client requests and their responses, as unframed bytes (`tunnel`).
     Tunnel,
 }
 
-/// Names a data directory to everybody, and gives its incarnation away to nobody.
+/// A one-way hash of an incarnation. It identifies a data directory without revealing the
+/// incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mark(pub u64);
 
 impl Mark {
+    /// Computes the mark of an incarnation.
     pub fn of(incarnation: Incarnation) -> Mark {
         Mark(keyed(incarnation, &[]))
     }
@@ -81,7 +86,7 @@ pub struct Fingerprint(pub u64);
 impl Fingerprint {
     const IN_VERSION: &str = "+state.";
 
-    /// Reads what `Display` writes.
+    /// Parses the 16 hexadecimal digits that `Display` writes.
     pub fn parse(text: &str) -> Option<Fingerprint> {
         u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(Fingerprint)
     }
@@ -103,53 +108,66 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// What the speaker shows to know, for this stream alone. 0 is nothing.
+/// Proofs that the sender knows an incarnation, valid for one stream only. 0 means no proof.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Proofs {
-    /// Its own incarnation.
+    /// Proof of the sender's own incarnation.
     pub own: u64,
-    /// That of the member it speaks to.
+    /// Proof of the receiver's incarnation.
     pub yours: u64,
 }
 
-/// How one side of a stream introduces itself.
+/// The message with which one side of a stream introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
+    /// The newest cluster version that the sender supports.
     pub protocol_version: u32,
+    /// The sender's cluster.
     pub cluster: ClusterId,
+    /// The sender's member ID.
     pub from: NodeId,
-    /// Whom the sender believes to be at the other end.
+    /// The member that the sender expects at the other end.
     pub to: NodeId,
+    /// The mark of the sender's data directory.
     pub directory: Mark,
-    /// Drawn for this stream: the other side's proofs are about it.
+    /// A random number for this stream, which the other side's proofs must cover.
     pub nonce: u64,
+    /// The sender's proofs. They are empty in the dialer's first hello.
     pub proofs: Proofs,
+    /// The purpose of the stream.
     pub kind: StreamKind,
+    /// The sender's release, possibly followed by a `Fingerprint`.
     pub server_version: String,
-    /// Where the sender can be dialed: how a member that has fallen behind reaches one that it
-    /// has not heard of.
+    /// The sender's peer URLs. They let a lagging member dial a member that it does not know yet.
     pub peer_urls: Vec<String>,
 }
 
-/// The acceptor's answer.
+/// The acceptor's reply to a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HelloReply {
+    /// The acceptor's own introduction.
     pub hello: Hello,
+    /// Whether the acceptor accepts the dialer.
     pub verdict: Verdict,
 }
 
-/// What this process is.
+/// The identity that this member presents in handshakes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalIdentity {
+    /// This member's cluster.
     pub cluster: ClusterId,
+    /// This member's ID.
     pub node: NodeId,
+    /// The random ID of this member's data directory.
     pub incarnation: Incarnation,
+    /// This member's release, possibly followed by a `Fingerprint`.
     pub server_version: String,
+    /// The URLs at which peers can dial this member.
     pub peer_urls: Vec<String>,
 }
 
 impl LocalIdentity {
-    /// Proves nothing yet.
+    /// Creates a hello without proofs.
     pub fn hello(&self, to: NodeId, kind: StreamKind, nonce: u64) -> Hello {
         Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -165,21 +183,24 @@ impl LocalIdentity {
         }
     }
 
-    /// The same with what this member can show: `drawn` is the other side's number.
-    pub fn proven(&self, book: &PeerBook, side: Side, drawn: u64, hello: Hello) -> Hello {
+    /// Adds this member's proofs to `hello`. `peer_nonce` is the other side's nonce.
+    pub fn proven(&self, book: &PeerBook, side: Side, peer_nonce: u64, hello: Hello) -> Hello {
         let yours = book.published(hello.to);
         let proofs = Proofs {
-            own: proof(self.incarnation, Known::Own, side, &hello, drawn),
-            yours: yours.map_or(0, |it| proof(it, Known::Yours, side, &hello, drawn)),
+            own: proof(self.incarnation, Known::Own, side, &hello, peer_nonce),
+            yours: yours.map_or(0, |it| proof(it, Known::Yours, side, &hello, peer_nonce)),
         };
         Hello { proofs, ..hello }
     }
 }
 
-/// Who speaks: what one side has said is never a proof in the mouth of the other.
+/// A side of the handshake. Proofs cover it, so that one side's proof cannot be replayed as the
+/// other's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
+    /// The side that opened the connection.
     Dialer,
+    /// The side that accepted the connection.
     Acceptor,
 }
 
@@ -189,13 +210,14 @@ enum Known {
     Yours,
 }
 
-fn proof(secret: Incarnation, known: Known, side: Side, hello: &Hello, drawn: u64) -> u64 {
+fn proof(secret: Incarnation, known: Known, side: Side, hello: &Hello, peer_nonce: u64) -> u64 {
     let Hello { cluster, from, to, nonce, .. } = hello;
-    let about = [1 + known as u64, side as u64, cluster.0, from.0, to.0, *nonce, drawn];
+    let about = [1 + known as u64, side as u64, cluster.0, from.0, to.0, *nonce, peer_nonce];
     keyed(secret, &about)
 }
 
-/// Cannot be computed without the incarnation, nor turned back into it.
+/// Hashes `about`, keyed with an incarnation. The result cannot be computed without the
+/// incarnation, and does not reveal it.
 fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
     let mut hash = Sha1::new();
     hash.update(secret.0.to_le_bytes());
@@ -204,57 +226,103 @@ fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
     u64::from_le_bytes(head)
 }
 
+/// One side's decision about the other side of a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
+    /// The peer is accepted.
     Accept,
+    /// The peer is refused for this reason.
     Refuse(Refusal),
 }
 
-/// Why a stream is refused. "Local" is the side that refuses.
+/// Why a stream is refused. "Local" means the side that refuses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
+    /// The two sides belong to different clusters.
     #[error("cluster ID mismatch: local {local}, remote {remote}")]
-    ClusterIdMismatch { local: ClusterId, remote: ClusterId },
-    /// The cluster version is `local`, and the other side supports only `remote`.
+    ClusterIdMismatch {
+        /// The refusing side's cluster.
+        local: ClusterId,
+        /// The other side's cluster.
+        remote: ClusterId,
+    },
+    /// The other side's release does not support the cluster version.
     #[error(
         "incompatible peer protocol: the cluster version is {local}, and the member's release \
          supports only version {remote}: upgrade that member"
     )]
-    Version { local: u32, remote: u32 },
+    Version {
+        /// The cluster version that the refusing side requires.
+        local: u32,
+        /// The newest cluster version that the other side supports.
+        remote: u32,
+    },
     /// The stream was meant for another member.
     #[error(
         "the connection is meant for member {wanted}, but reached member {local}; check the peer \
          URLs"
     )]
-    WrongMember { wanted: NodeId, local: NodeId },
-    /// The other side says that it is this very member.
+    WrongMember {
+        /// The member that the dialer meant to reach.
+        wanted: NodeId,
+        /// The member that it reached instead.
+        local: NodeId,
+    },
+    /// The other side claims the ID 0, or the local member's own ID.
     #[error(
         "the connecting peer uses the member ID {id}, which is invalid or is the receiving \
          member's own ID"
     )]
-    OwnId { id: NodeId },
+    OwnId {
+        /// The claimed ID.
+        id: NodeId,
+    },
+    /// The other side was removed from the cluster.
     #[error("the member {id} has been permanently removed from the cluster")]
-    RemovedMember { id: NodeId },
+    RemovedMember {
+        /// The removed member.
+        id: NodeId,
+    },
+    /// The other side is not a known member, and did not prove that it has read the cluster's log.
     #[error("member {id} is not in the member list")]
-    UnknownMember { id: NodeId },
-    /// The right id with another data directory: a wiped, restored or copied one.
+    UnknownMember {
+        /// The claimed ID.
+        id: NodeId,
+    },
+    /// The other side has a member's ID but a different data directory: a wiped, restored or copied
+    /// one.
     #[error(
         "member {id} has a different data directory than the one registered with the cluster \
          (found {found}, expected {expected}): remove the member and add it again"
     )]
-    IncarnationMismatch { id: NodeId, expected: Mark, found: Mark },
-    /// The right id, and no proof of it.
+    IncarnationMismatch {
+        /// The claimed ID.
+        id: NodeId,
+        /// The mark of that member's known data directory.
+        expected: Mark,
+        /// The mark that the other side sent.
+        found: Mark,
+    },
+    /// The other side claims a member's ID, but did not prove that it knows that member's
+    /// incarnation.
     #[error(
         "peer claiming to be member {id} failed the identity check: the peer could not prove that \
          it has that member's data directory"
     )]
-    Unproven { id: NodeId },
-    /// A member that has published nothing has to be met at its own address first.
+    Unproven {
+        /// The claimed ID.
+        id: NodeId,
+    },
+    /// The other side has not published its incarnation, so it must first be dialed at its peer
+    /// URL.
     #[error(
         "member {id} is new, so its connections are refused until the receiving member has \
          reached it at its peer URL"
     )]
-    NotMet { id: NodeId },
+    NotMet {
+        /// The new member.
+        id: NodeId,
+    },
     /// The same cluster ID, but the two members did not start from the same data.
     #[error(
         "initial state mismatch: member {id} started from different data than this member (local \
@@ -262,11 +330,18 @@ pub enum Refusal {
          different --bump-revision values, or one started empty. To fix this, restore every \
          member from the same file with the same flags"
     )]
-    InitialStateMismatch { id: NodeId, local: Fingerprint, remote: Fingerprint },
+    InitialStateMismatch {
+        /// The other side's member ID.
+        id: NodeId,
+        /// The fingerprint of the refusing side's initial state.
+        local: Fingerprint,
+        /// The fingerprint of the other side's initial state.
+        remote: Fingerprint,
+    },
 }
 
-/// What needs no proof to be refused: whatever else does not match follows from the cluster's id, and
-/// operators look for that one, so it goes first.
+/// Runs the checks that need no proofs. The cluster ID comes first, because a wrong one explains
+/// any other mismatch, and operators search for that error.
 pub fn judge_form(local: &LocalIdentity, hello: &Hello) -> Verdict {
     Verdict::Refuse(if hello.cluster != local.cluster {
         Refusal::ClusterIdMismatch { local: local.cluster, remote: hello.cluster }
@@ -281,12 +356,12 @@ pub fn judge_form(local: &LocalIdentity, hello: &Hello) -> Verdict {
     })
 }
 
-/// Whether the dialer may talk to this member, which has drawn `nonce` for the stream.
+/// Decides whether to accept a dialer. `nonce` is the one that this member chose for the stream.
 pub fn judge(local: &LocalIdentity, book: &PeerBook, hello: &Hello, nonce: u64) -> Verdict {
-    judge_side(local, book, Side::Dialer, hello, nonce)
+    check_peer(local, book, Side::Dialer, hello, nonce)
 }
 
-fn judge_side(
+fn check_peer(
     local: &LocalIdentity,
     book: &PeerBook,
     side: Side,
@@ -297,13 +372,13 @@ fn judge_side(
         return refused;
     }
     let (id, found) = (hello.from, hello.directory);
-    let shows = |secret, known, said| proof(secret, known, side, hello, nonce) == said;
+    let proves = |secret, known, claimed| proof(secret, known, side, hello, nonce) == claimed;
     Verdict::Refuse(if book.is_removed(id) {
         Refusal::RemovedMember { id }
     } else if hello.protocol_version < book.cluster_version().0 {
         Refusal::Version { local: book.cluster_version().0, remote: hello.protocol_version }
     } else if !book.is_known(id) {
-        if book.admits_unknown() || shows(local.incarnation, Known::Yours, hello.proofs.yours) {
+        if book.admits_unknown() || proves(local.incarnation, Known::Yours, hello.proofs.yours) {
             return Verdict::Accept;
         }
         Refusal::UnknownMember { id }
@@ -312,7 +387,7 @@ fn judge_side(
             (Some(expected), _) if expected != found => {
                 Refusal::IncarnationMismatch { id, expected, found }
             }
-            (_, Some(secret)) if !shows(secret, Known::Own, hello.proofs.own) => {
+            (_, Some(secret)) if !proves(secret, Known::Own, hello.proofs.own) => {
                 Refusal::Unproven { id }
             }
             _ if let Some(mismatch) = initial_state_mismatch(local, hello) => mismatch,
@@ -322,16 +397,16 @@ fn judge_side(
     })
 }
 
-/// A member without a fingerprint matches every other.
+/// Compares the fingerprints of both sides. A member without a fingerprint matches every other.
 fn initial_state_mismatch(local: &LocalIdentity, hello: &Hello) -> Option<Refusal> {
     let local = Fingerprint::in_version(&local.server_version)?;
     let remote = Fingerprint::in_version(&hello.server_version)?;
     (local != remote).then_some(Refusal::InitialStateMismatch { id: hello.from, local, remote })
 }
 
-/// The dialer's side: the reply must come from whom was dialed, and be about the number that was
-/// drawn for this stream. A member that has published nothing is believed, for it was dialed where
-/// the membership says it is.
+/// Decides whether the dialer accepts a reply. It must come from the dialed member, with proofs
+/// that cover the dialer's `nonce`. A member that has not published its incarnation is trusted,
+/// because it was dialed at the address in the membership.
 pub fn judge_reply(
     local: &LocalIdentity,
     book: &PeerBook,
@@ -339,7 +414,7 @@ pub fn judge_reply(
     nonce: u64,
     reply: &HelloReply,
 ) -> Verdict {
-    match judge_side(local, book, Side::Acceptor, &reply.hello, nonce) {
+    match check_peer(local, book, Side::Acceptor, &reply.hello, nonce) {
         Verdict::Accept if reply.hello.from != dialed => {
             Verdict::Refuse(Refusal::WrongMember { wanted: dialed, local: reply.hello.from })
         }
@@ -347,7 +422,8 @@ pub fn judge_reply(
     }
 }
 
-/// `version u32 | cluster, from, to, directory, nonce, proofs: 7 u64 | kind | version | URLs`
+/// Appends a hello: `version u32 | cluster, from, to, directory, nonce, proofs: 7 u64 | kind |
+/// version | URLs`.
 pub fn encode_hello(hello: &Hello, out: &mut BytesMut) {
     out.put_u32_le(hello.protocol_version);
     let Proofs { own, yours } = hello.proofs;
@@ -364,6 +440,7 @@ pub fn encode_hello(hello: &Hello, out: &mut BytesMut) {
     put_strings(out, &hello.peer_urls);
 }
 
+/// Decodes what `encode_hello` wrote.
 pub fn decode_hello(r: &mut Reader<'_>) -> Result<Hello, DecodeError> {
     let protocol_version = r.u32_le("protocol version")?;
     let cluster = ClusterId(r.u64_le("cluster id")?);
@@ -391,7 +468,8 @@ pub fn decode_hello(r: &mut Reader<'_>) -> Result<Hello, DecodeError> {
     })
 }
 
-/// A hello, then the verdict: 0 is accepted, anything else names a refusal.
+/// Appends a reply: the hello, and then the verdict. Tag 0 means accepted, and any other tag
+/// identifies a refusal.
 pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
     encode_hello(&reply.hello, out);
     let (tag, ids): (u8, Vec<u64>) = match &reply.verdict {
@@ -417,6 +495,7 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
     }
 }
 
+/// Decodes what `encode_hello_reply` wrote.
 pub fn decode_hello_reply(r: &mut Reader<'_>) -> Result<HelloReply, DecodeError> {
     let hello = decode_hello(r)?;
     let node = |r: &mut Reader<'_>| r.varint("member id").map(NodeId);
@@ -458,7 +537,7 @@ mod tests {
     const US: NodeId = NodeId(1);
     const PEER: NodeId = NodeId(2);
     const DIR: Incarnation = Incarnation(77);
-    /// What we have drawn for the stream.
+    /// The local member's nonce for the stream.
     const NONCE: u64 = 4;
 
     fn identity(node: NodeId, incarnation: Incarnation) -> LocalIdentity {
@@ -481,16 +560,17 @@ mod tests {
         book
     }
 
-    /// What member `from` says that has this directory, and knows ours or not.
-    fn said(side: Side, from: NodeId, dir: Incarnation, knows_us: bool) -> Hello {
+    /// Returns the hello of member `from` with the incarnation `dir`. `knows_us` says whether it
+    /// knows the local member's incarnation.
+    fn hello_from(side: Side, from: NodeId, dir: Incarnation, knows_us: bool) -> Hello {
         let speaker = identity(from, dir);
         let book = book(US, knows_us.then_some(Incarnation(11)));
         speaker.proven(&book, side, NONCE, speaker.hello(US, StreamKind::Messages, 9))
     }
 
-    /// What a peer that belongs here says.
+    /// Returns a valid hello from a known member.
     fn hello() -> Hello {
-        said(Side::Dialer, PEER, DIR, false)
+        hello_from(Side::Dialer, PEER, DIR, false)
     }
 
     fn judged(book: &PeerBook, hello: &Hello) -> Verdict {
@@ -520,7 +600,7 @@ mod tests {
             Refusal::WrongMember { wanted: NodeId(3), local: US }
         );
         assert_eq!(refused(Hello { from: US, ..hello() }), Refusal::OwnId { id: US });
-        let wiped = said(Side::Dialer, PEER, Incarnation(78), true);
+        let wiped = hello_from(Side::Dialer, PEER, Incarnation(78), true);
         let (expected, found) = (Mark::of(DIR), Mark::of(Incarnation(78)));
         assert_eq!(refused(wiped), Refusal::IncarnationMismatch { id: PEER, expected, found });
         // A newer peer decides for itself whether it can talk to an older one.
@@ -545,25 +625,25 @@ mod tests {
         let bare = identity(PEER, DIR).hello(US, StreamKind::Messages, 9);
         assert_eq!(judged(&known, &bare), unproven, "everybody may know the mark");
         assert_eq!(judge(&local(), &known, &hello(), NONCE + 1), unproven, "another stream's");
-        assert_eq!(judged(&known, &said(Side::Acceptor, PEER, DIR, true)), unproven, "an answer's");
+        assert_eq!(judged(&known, &hello_from(Side::Acceptor, PEER, DIR, true)), unproven, "an answer's");
         assert_eq!(judged(&known, &Hello { nonce: 8, ..hello() }), unproven);
     }
 
     #[test]
-    fn who_is_not_known_here_has_to_know_us() {
+    fn an_unknown_member_must_prove_our_incarnation() {
         let (known, stranger) = (book(PEER, Some(DIR)), NodeId(8));
         let unknown = Verdict::Refuse(Refusal::UnknownMember { id: stranger });
-        assert_eq!(judged(&known, &said(Side::Dialer, stranger, DIR, false)), unknown);
-        assert_eq!(judged(&known, &said(Side::Dialer, stranger, DIR, true)), Verdict::Accept);
+        assert_eq!(judged(&known, &hello_from(Side::Dialer, stranger, DIR, false)), unknown);
+        assert_eq!(judged(&known, &hello_from(Side::Dialer, stranger, DIR, true)), Verdict::Accept);
         let mut open = known.clone();
         open.admit_unknown(true);
-        let anybody = said(Side::Dialer, stranger, DIR, false);
+        let anybody = hello_from(Side::Dialer, stranger, DIR, false);
         assert_eq!(judged(&open, &anybody), Verdict::Accept);
         open.pin(stranger, Mark::of(DIR));
         assert_eq!(open.expected(stranger), None, "strangers are not remembered");
         open.remove(stranger);
         let removed = Verdict::Refuse(Refusal::RemovedMember { id: stranger });
-        assert_eq!(judged(&open, &said(Side::Dialer, stranger, DIR, true)), removed);
+        assert_eq!(judged(&open, &hello_from(Side::Dialer, stranger, DIR, true)), removed);
     }
 
     #[test]
@@ -571,13 +651,13 @@ mod tests {
         let mut book = book(PEER, None);
         assert_eq!(judged(&book, &hello()), Verdict::Refuse(Refusal::NotMet { id: PEER }));
         let reply = |dir| HelloReply {
-            hello: said(Side::Acceptor, PEER, dir, false),
+            hello: hello_from(Side::Acceptor, PEER, dir, false),
             verdict: Verdict::Accept,
         };
         assert_eq!(judge_reply(&local(), &book, PEER, NONCE, &reply(DIR)), Verdict::Accept);
         book.pin(PEER, Mark::of(DIR));
         assert_eq!(judged(&book, &hello()), Verdict::Accept);
-        let wiped = said(Side::Dialer, PEER, Incarnation(5), false);
+        let wiped = hello_from(Side::Dialer, PEER, Incarnation(5), false);
         let mismatch = |verdict| {
             matches!(verdict, Verdict::Refuse(Refusal::IncarnationMismatch { id: PEER, .. }))
         };
@@ -596,7 +676,7 @@ mod tests {
         let verdicts = |ours, theirs| {
             let local = LocalIdentity { server_version: version(ours), ..local() };
             let from =
-                |side| Hello { server_version: version(theirs), ..said(side, PEER, DIR, false) };
+                |side| Hello { server_version: version(theirs), ..hello_from(side, PEER, DIR, false) };
             let reply = HelloReply { hello: from(Side::Acceptor), verdict: Verdict::Accept };
             let book = book(PEER, Some(DIR));
             [
@@ -619,9 +699,9 @@ mod tests {
             let reply = HelloReply { hello, verdict: Verdict::Accept };
             judge_reply(&local(), &book, PEER, NONCE, &reply)
         };
-        assert_eq!(judged(said(Side::Acceptor, PEER, DIR, false)), Verdict::Accept);
+        assert_eq!(judged(hello_from(Side::Acceptor, PEER, DIR, false)), Verdict::Accept);
         assert_eq!(
-            judged(said(Side::Acceptor, NodeId(3), DIR, false)),
+            judged(hello_from(Side::Acceptor, NodeId(3), DIR, false)),
             Verdict::Refuse(Refusal::WrongMember { wanted: PEER, local: NodeId(3) })
         );
         let elsewhere = Hello { cluster: ClusterId(1), ..hello() };

@@ -1,25 +1,30 @@
-//! Peers: how members of one cluster reach each other.
+//! The connections between the members of a cluster.
 //!
 //! ```text
 //!   node A                                   node B
 //!   send(B, frame) -> outbox -> dialed --Hello, twice-----> accepted
-//!                               stream <-HelloReply-------- (both judge, before anything else)
+//!                               stream <-HelloReply-------- (each side checks the other first)
 //!                                      --Raft, Node, Ping->  sink(Frame { from: A, .. })
 //!                                      <-Pong-------------
 //! ```
-//! Each node dials each peer and sends on the stream it dialed, so two nodes share two streams,
-//! one per direction; a third and fourth for bulk (snapshots) are dialed when needed, so that a
-//! megabyte chunk never stands before a heartbeat. Who does not belong to the cluster yet may ask
-//! one thing, who is in it (`roster`).
+//! Each node dials each peer and sends on the stream that it dialed, so two nodes share two
+//! streams, one per direction. Two more are dialed on demand for bulk data (snapshots), so that a
+//! one-megabyte chunk never delays a heartbeat. A process that is not yet a member may only request
+//! the member list (`roster`).
 //!
-//! Promises: frames of one stream and one priority arrive in order or not at all; nothing is
-//! stepped that comes from another cluster, an unexpected data directory, a removed member or a
-//! stranger; who is refused leaves nothing behind, and nobody is dialed on a stranger's word;
-//! `send` never blocks and never grows without bound: a full queue drops and says so. It does not
-//! promise delivery, and knows nothing of Raft but which messages must not wait behind entries.
+//! Guarantees:
+//! - Frames of one stream and one priority arrive in order, or not at all.
+//! - Nothing is delivered from another cluster, an unexpected data directory, a removed member or
+//!   an unknown peer.
+//! - A refused peer leaves no state behind, and addresses supplied by unknown peers are never
+//!   dialed.
+//! - `send` never blocks and its queues are bounded. A full queue drops messages and reports it.
 //!
-//! Read first: `handshake` and `book` (pure: who may talk), `frame` (the bytes), `peers` (the tasks), then
-//! `outbox`, `dial` and `accept`.
+//! Delivery is not guaranteed. The transport knows nothing of Raft except which messages must not
+//! wait behind entries.
+//!
+//! Start with `handshake` and `book` (which peers are accepted), `frame` (the encoding) and `peers`
+//! (the tasks), and then read `outbox`, `dial` and `accept`.
 
 mod accept;
 pub mod allowance;

@@ -1,8 +1,8 @@
-//! What waits to be sent to one peer: bounded, in two priorities.
+//! The bounded send queue for one peer, with two priorities.
 //!
-//! `push` is called from the core's thread and does no more than move values; encoding is done by
-//! the task that writes. A closed outbox (no connection, back-off) drops at once: messages are
-//! worth nothing seconds later, and Raft sends newer ones.
+//! `push` runs on the core's thread and only moves values; the writer task encodes them. A closed
+//! outbox (during backoff, without a connection) drops messages immediately, because they would be
+//! stale seconds later and Raft sends newer ones.
 
 use super::frame::{PeerFrame, encode_peer_frame, is_urgent, message_cost};
 use crate::codec::frame::{begin_frame, end_frame};
@@ -13,9 +13,12 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
+/// One queued message.
 #[derive(Debug)]
 pub enum Item {
+    /// A Raft message.
     Message(Message),
+    /// An encoded message of the node layer.
     Node(Bytes),
 }
 
@@ -28,10 +31,11 @@ impl Item {
     }
 }
 
+/// The send queue of one stream to one peer.
 #[derive(Debug)]
 pub struct Outbox {
     queue: Mutex<Queue>,
-    /// Something was pushed, or dropped.
+    /// Notified whenever a message is queued or dropped.
     pub wake: Notify,
     bytes_max: usize,
 }
@@ -40,7 +44,7 @@ pub struct Outbox {
 struct Queue {
     urgent: VecDeque<Item>,
     normal: VecDeque<Item>,
-    /// Cost of everything in `normal`.
+    /// Total `Item::cost` of the items in `normal`.
     normal_bytes: usize,
     open: bool,
     /// Something was dropped since the last `take_lost`.
@@ -48,6 +52,7 @@ struct Queue {
 }
 
 impl Outbox {
+    /// Creates a closed outbox that holds up to `bytes_max` of non-urgent messages.
     pub fn new(bytes_max: usize) -> Outbox {
         Outbox { queue: Mutex::default(), wake: Notify::new(), bytes_max }
     }
@@ -56,7 +61,7 @@ impl Outbox {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues what there is room for; tells how many messages were dropped.
+    /// Queues the messages that fit, and returns the number that were dropped.
     pub fn push(&self, frame: PeerFrame) -> u64 {
         let mut dropped = 0;
         let mut queue = self.queue();
@@ -70,7 +75,7 @@ impl Outbox {
             PeerFrame::Node(bytes) => {
                 dropped += queue.push(Item::Node(bytes), false, self.bytes_max);
             }
-            // The transport pings for itself.
+            // The writer task sends its own pings.
             PeerFrame::Ping(_) | PeerFrame::Pong { .. } => return 0,
         }
         queue.lost |= dropped > 0;
@@ -79,12 +84,13 @@ impl Outbox {
         dropped
     }
 
-    /// From now on messages wait instead of being dropped.
+    /// Starts queuing messages instead of dropping them.
     pub fn open(&self) {
         self.queue().open = true;
     }
 
-    /// Drops what waits and what comes. Tells how much it was.
+    /// Drops all queued messages, and any that are pushed until `open`. Returns the number that
+    /// were queued.
     pub fn close(&self) -> u64 {
         let mut queue = self.queue();
         let dropped = (queue.urgent.len() + queue.normal.len()) as u64;
@@ -92,7 +98,7 @@ impl Outbox {
         dropped
     }
 
-    /// Whether anything was dropped since this was asked last.
+    /// Returns whether any message was dropped since the last call.
     pub fn take_lost(&self) -> bool {
         std::mem::take(&mut self.queue().lost)
     }
@@ -102,7 +108,8 @@ impl Outbox {
         queue.urgent.is_empty() && queue.normal.is_empty()
     }
 
-    /// Moves about `bytes_max` out, what is urgent first, the rest in order.
+    /// Moves about `bytes_max` of messages to `out`: the urgent ones first, and then the rest in
+    /// order.
     pub fn take(&self, bytes_max: usize, out: &mut Vec<Item>) {
         let mut queue = self.queue();
         let mut bytes = 0;
@@ -137,7 +144,7 @@ impl Queue {
         }
         let cost = item.cost();
         let full = self.normal.len() >= limits::PEER_QUEUE_MESSAGES_MAX
-            // One that is larger than the bound alone still passes an empty queue.
+            // An empty queue accepts even a message that exceeds the limit.
             || (!self.normal.is_empty() && self.normal_bytes + cost > bytes_max);
         if full {
             return 1;
@@ -148,11 +155,11 @@ impl Queue {
     }
 }
 
-/// Encodes items as frames, messages that follow each other in one. Returns how many had to be
-/// left out because no frame can hold them.
+/// Encodes items as frames, combining consecutive Raft messages in one frame. Returns the number of
+/// items dropped because they are too large for a frame.
 pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
     let mut too_large = 0;
-    // Where the frame begins that messages are being added to.
+    // The offset of the unfinished frame that Raft messages are being added to.
     let mut open: Option<usize> = None;
     for item in items.drain(..) {
         match item {

@@ -1,4 +1,4 @@
-//! All peers of this member: the handle that the node holds.
+//! `Peers`, the handle through which the node uses all of its peer connections.
 
 use super::accept;
 use super::allowance::Allowance;
@@ -19,81 +19,110 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Answers per second to who asks for the membership: all together, and one machine's. Whoever
-/// joins asks once or twice.
-const QUESTIONS_MAX: u32 = 100;
-const QUESTIONS_OF_ONE_MAX: u32 = 20;
+/// Maximum member list requests answered per second, in total and per host. A joining member sends
+/// only one or two.
+const ROSTER_REQUESTS_MAX: u32 = 100;
+const ROSTER_REQUESTS_PER_HOST_MAX: u32 = 20;
 
-/// What the owner is told. Called from the transport's tasks: it must not block.
+/// The callback that receives the transport's events. The transport's tasks call it, so it must not
+/// block.
 pub type Sink = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
+/// An event that the transport reports to its owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerEvent {
-    /// Raft messages (from `from`, to this member) or node bytes; never a ping.
+    /// A frame has arrived from a peer.
     Frame {
+        /// The authenticated sender.
         from: NodeId,
+        /// Raft messages from `from` to this member, or a node message. It is never a ping or a
+        /// pong.
         frame: PeerFrame,
     },
-    /// The stream to the peer stands: both sides have accepted each other.
+    /// The outbound message stream to a peer is connected, and both sides have accepted each other.
     Up {
+        /// The connected peer.
         peer: NodeId,
     },
+    /// The outbound message stream to a peer has ended.
     Down {
+        /// The disconnected peer.
         peer: NodeId,
     },
-    /// A handshake ended in a refusal. `peer` is who was dialed, or who the dialer says it is.
+    /// A handshake ended in a refusal.
     Refused {
+        /// The member that was dialed, or the ID that the dialer claimed.
         peer: NodeId,
+        /// The cluster ID that the other side sent.
         remote_cluster: ClusterId,
+        /// The side that refused.
         by: RefusedBy,
+        /// The reason for the refusal.
         refusal: Refusal,
     },
-    /// A ping has come back. About once a second while a stream is up.
+    /// A ping was answered. This happens about once a second while a stream is up.
     RoundTrip {
+        /// The peer that answered.
         peer: NodeId,
+        /// The round-trip time.
         took: Duration,
-        /// Between the wall clocks of both, as exactly as half a round trip tells.
+        /// The difference between the two wall clocks, accurate to half a round trip.
         clock_apart: Duration,
     },
-    /// Something sent to the peer was dropped: no stream, or a full queue. Once per burst.
+    /// Messages to a peer were dropped, because there is no stream or the queue is full. It is
+    /// reported once per burst.
     Unreachable {
+        /// The intended recipient.
         peer: NodeId,
     },
-    /// Something given to `send_bulk` was dropped after it had been queued.
+    /// Data passed to `send_bulk` was dropped after it had been queued.
     BulkLost {
+        /// The intended recipient.
         peer: NodeId,
     },
-    /// A member of this cluster to which no stream stands has opened one, and says where it can be
-    /// dialed. It was never set as a peer (it knows what only the cluster's log tells; to answer it,
-    /// `set_peer` first), or is not where the membership says.
+    /// A member to which there is no outbound stream has connected. Either it has moved from the
+    /// address in the membership, or it was never passed to `set_peer` and has proved that it has
+    /// read the cluster's log. Call `set_peer` before replying to it.
     Met {
+        /// The member that connected.
         peer: NodeId,
+        /// The URLs at which the member says it can be dialed.
         peer_urls: Vec<String>,
     },
 }
 
+/// The side that refused a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusedBy {
+    /// This member refused the peer.
     Us,
+    /// The peer refused this member.
     Peer,
 }
 
 /// Why the transport did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The address cannot be listened on; in use, if the source's kind is `AddrInUse`.
+    /// Listening on an address failed.
     #[error("listen tcp {addr}: bind: {source}")]
-    Bind { addr: String, source: io::Error },
+    Bind {
+        /// The address that could not be bound.
+        addr: String,
+        /// The cause. Its kind is `AddrInUse` if the address is taken.
+        source: io::Error,
+    },
 }
 
-/// What has passed between this member and a peer since the peer was set.
+/// Traffic counters for one peer, since `set_peer` added it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerCounters {
+    /// Bytes sent to the peer.
     pub sent_bytes: u64,
+    /// Bytes received from the peer.
     pub received_bytes: u64,
-    /// Messages dropped.
+    /// Messages to the peer that were dropped.
     pub send_failures: u64,
-    /// Streams from the peer that broke or carried garbage.
+    /// Streams from the peer that broke or carried invalid data.
     pub receive_failures: u64,
 }
 
@@ -105,16 +134,16 @@ pub(super) struct Counters {
     pub receive_failures: AtomicU64,
 }
 
-/// What every task needs.
+/// State shared by all of the transport's tasks.
 pub(super) struct Context {
     pub io: Io,
     pub local: LocalIdentity,
     pub book: Arc<Mutex<PeerBook>>,
     pub sink: Sink,
-    /// Who is in the cluster is told so often.
-    pub questions: Allowance,
-    /// Lines in the log about those who are sent away.
-    pub strangers_told: Allowance,
+    /// Rate limit for answering member list requests.
+    pub roster_limit: Allowance,
+    /// Rate limit for log lines about rejected connections.
+    pub rejection_log_limit: Allowance,
 }
 
 impl Context {
@@ -123,19 +152,19 @@ impl Context {
     }
 }
 
-/// One kind of stream to one peer.
+/// The send queue and signals of one kind of stream to one peer.
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(super) struct StreamQueue {
     pub outbox: Outbox,
-    /// The address is another one: whatever goes on with the old one ends.
+    /// Notified when the peer's addresses change, to end the current stream or dial attempt.
     pub changed: Notify,
-    /// The peer is alive: do not wait out the back-off.
-    pub hurry: Notify,
+    /// Notified when the peer is known to be alive, to cut the backoff short.
+    pub dial_now: Notify,
 }
 
-impl Lane {
-    fn new(bytes_max: usize) -> Lane {
-        Lane { outbox: Outbox::new(bytes_max), changed: Notify::new(), hurry: Notify::new() }
+impl StreamQueue {
+    fn new(bytes_max: usize) -> StreamQueue {
+        StreamQueue { outbox: Outbox::new(bytes_max), changed: Notify::new(), dial_now: Notify::new() }
     }
 }
 
@@ -143,15 +172,15 @@ impl Lane {
 pub(super) struct Peer {
     pub id: NodeId,
     addrs: Mutex<Vec<String>>,
-    messages: Lane,
-    bulk: Lane,
+    messages: StreamQueue,
+    bulk: StreamQueue,
     pub counters: Counters,
     pub up: AtomicBool,
     tasks: Mutex<Vec<TaskHandle>>,
 }
 
 impl Peer {
-    pub fn lane(&self, kind: StreamKind) -> &Lane {
+    pub fn stream_queue(&self, kind: StreamKind) -> &StreamQueue {
         match kind {
             StreamKind::Messages => &self.messages,
             StreamKind::Bulk => &self.bulk,
@@ -159,10 +188,10 @@ impl Peer {
         }
     }
 
-    /// It is alive: whoever waits to dial it need not wait longer.
-    pub fn hurry(&self) {
-        self.messages.hurry.notify_one();
-        self.bulk.hurry.notify_one();
+    /// Cuts the dial backoff short, because the peer is known to be alive.
+    pub fn dial_now(&self) {
+        self.messages.dial_now.notify_one();
+        self.bulk.dial_now.notify_one();
     }
 
     pub fn addrs(&self) -> Vec<String> {
@@ -179,26 +208,28 @@ impl Peer {
     }
 }
 
-/// Streams that others have opened.
+/// The registry of inbound streams.
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
     next: u64,
     streams: BTreeMap<u64, InboundStream>,
-    /// Stopped: a stream accepted in the last moment is not served.
+    /// Set when the transport stops, so that a stream accepted at the last moment is not served.
     closed: bool,
 }
 
 #[derive(Debug)]
 struct InboundStream {
     cancel: Arc<Notify>,
-    /// Whose it is, once the handshake has told.
+    /// The stream's peer, kind and data directory, once the handshake has succeeded.
     from: Option<(NodeId, StreamKind, Mark)>,
 }
 
 impl Inbound {
-    /// A number for a new stream, if there is room for one more.
+    /// Registers a new stream and returns its number, or `None` if the limit is reached or the
+    /// transport has stopped.
     pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
-        // Members with many threads have many tunnels, which must leave room for raft.
+        // Tunnels count separately, because members with many threads open many, and they must not
+        // crowd out the Raft streams.
         let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
         let tunnels =
             self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
@@ -210,10 +241,11 @@ impl Inbound {
         Some(self.next)
     }
 
-    /// The stream is this peer's from now on; an older one of the same kind is dead or soon is.
+    /// Assigns a stream to the peer that sent `hello`, and cancels that peer's older streams of the
+    /// same kind, which are dead or soon will be.
     pub fn claim(&mut self, number: u64, hello: &Hello) {
         let of = (hello.from, hello.kind);
-        // Of tunnels it has one for each of its threads.
+        // Do not cancel tunnels, because a peer has one for each of its threads.
         for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
             if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
                 stream.cancel.notify_one();
@@ -228,16 +260,16 @@ impl Inbound {
         self.streams.remove(&number);
     }
 
-    /// Ends the streams of those that `is_out` says it of.
-    fn cancel(&self, is_out: impl Fn(NodeId, Mark) -> bool) {
+    /// Cancels the streams whose peer and data directory satisfy `should_cancel`.
+    fn cancel(&self, should_cancel: impl Fn(NodeId, Mark) -> bool) {
         for stream in self.streams.values() {
-            if stream.from.is_some_and(|(id, _, directory)| is_out(id, directory)) {
+            if stream.from.is_some_and(|(id, _, directory)| should_cancel(id, directory)) {
                 stream.cancel.notify_one();
             }
         }
     }
 
-    /// Ends all streams, and takes no more.
+    /// Cancels all streams and refuses new ones.
     fn close(&mut self) {
         self.closed = true;
         for stream in self.streams.values() {
@@ -267,12 +299,13 @@ impl Inner {
     }
 }
 
-/// The guarded values are changed in single steps: a panic elsewhere leaves them whole.
+/// Locks a mutex, ignoring poisoning. Each guarded value changes in a single step, so a panic
+/// leaves it consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The peers of one member. Clones are handles to the same.
+/// The connections of one member to its peers. Clones share the same connections.
 #[derive(Clone)]
 pub struct Peers {
     inner: Arc<Inner>,
@@ -285,8 +318,8 @@ impl fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Listens on each of `listen_addrs` (`host:port`); nobody is dialed before `set_peer`. `book`
-    /// stays shared: the node changes it as membership changes.
+    /// Listens on each of `listen_addrs` (`host:port`). No peer is dialed before `set_peer`. `book`
+    /// is shared with the node, which updates it as the membership changes.
     pub async fn start(
         io: Io,
         local: LocalIdentity,
@@ -302,8 +335,8 @@ impl Peers {
                     local,
                     book,
                     sink,
-                    questions: Allowance::new(SECOND, QUESTIONS_MAX, QUESTIONS_OF_ONE_MAX),
-                    strangers_told: Allowance::new(10 * SECOND, 20, 5),
+                    roster_limit: Allowance::new(SECOND, ROSTER_REQUESTS_MAX, ROSTER_REQUESTS_PER_HOST_MAX),
+                    rejection_log_limit: Allowance::new(10 * SECOND, 20, 5),
                 }),
                 peers: Mutex::default(),
                 inbound: Mutex::default(),
@@ -323,7 +356,8 @@ impl Peers {
         Ok(peers)
     }
 
-    /// Binds inside the task that will accept: a socket belongs to the runtime it was made on.
+    /// Starts a listener task. It binds inside the task, because a socket belongs to the runtime
+    /// that created it.
     async fn listen(&self, addr: String) -> io::Result<()> {
         let (send, receive) = oneshot::channel();
         let inner = self.inner.clone();
@@ -334,7 +368,7 @@ impl Peers {
                         accept::run(inner, listener).await;
                     }
                 }
-                // Nobody left to tell is as good as told.
+                // If the caller is gone, the error can be dropped.
                 Err(error) => drop(send.send(Err(error))),
             }
         };
@@ -348,13 +382,13 @@ impl Peers {
         Ok(())
     }
 
-    /// The addresses listened on, with the ports in use.
+    /// Returns the bound addresses, with their actual ports.
     pub fn local_addrs(&self) -> Vec<String> {
         lock(&self.inner.local_addrs).clone()
     }
 
-    /// Keeps a stream up to the peer at one of these addresses (`host:port`). Called again, it
-    /// changes the addresses; a stream to the old ones ends.
+    /// Keeps a stream connected to the peer at one of `addrs` (`host:port`). A later call replaces
+    /// the addresses, and ends the current streams unless it only appends addresses.
     pub fn set_peer(&self, id: NodeId, addrs: Vec<String>) {
         let mut peers = lock(&self.inner.peers);
         if self.inner.stopped.load(Relaxed) || id == self.inner.ctx.local.node {
@@ -363,9 +397,9 @@ impl Peers {
         if let Some(peer) = peers.get(&id) {
             let mut current = lock(&peer.addrs);
             if addrs.starts_with(&current) {
-                // What goes on with the old ones may go on.
+                // The old addresses are still valid, so keep the current streams.
                 *current = addrs;
-                peer.hurry();
+                peer.dial_now();
             } else {
                 *current = addrs;
                 peer.messages.changed.notify_one();
@@ -376,13 +410,13 @@ impl Peers {
         let peer = Arc::new(Peer {
             id,
             addrs: Mutex::new(addrs),
-            messages: Lane::new(limits::PEER_QUEUE_BYTES_MAX),
-            bulk: Lane::new(limits::PEER_BULK_BYTES_MAX),
+            messages: StreamQueue::new(limits::PEER_QUEUE_BYTES_MAX),
+            bulk: StreamQueue::new(limits::PEER_BULK_BYTES_MAX),
             counters: Counters::default(),
             up: AtomicBool::new(false),
             tasks: Mutex::default(),
         });
-        // Messages sent before the task's first step wait like those sent while it dials.
+        // Open the outboxes now, so that messages sent before the tasks first run are queued.
         peer.messages.outbox.open();
         peer.bulk.outbox.open();
         let spawn = |name, kind| {
@@ -397,8 +431,8 @@ impl Peers {
         peers.insert(id, peer);
     }
 
-    /// Ends all streams with the peer, in both directions. It may dial again and is then judged
-    /// by the book: change that first.
+    /// Ends all streams with the peer, in both directions. Update the `PeerBook` first, because the
+    /// peer may dial again.
     pub fn remove_peer(&self, id: NodeId) {
         if let Some(peer) = lock(&self.inner.peers).remove(&id) {
             peer.stop();
@@ -406,50 +440,52 @@ impl Peers {
         self.inner.inbound().cancel(|of, _| of == id);
     }
 
-    /// The book has changed: ends streams of members that have bound another data directory than
-    /// the one that speaks there.
+    /// Ends the inbound streams whose data directory differs from the one that the `PeerBook`
+    /// expects. Call it after changing the book.
     pub fn look_again(&self) {
         let book = self.inner.ctx.book().clone();
-        let is_out = |id, found| book.expected(id).is_some_and(|expected| expected != found);
-        self.inner.inbound().cancel(is_out);
+        let should_cancel = |id, found| book.expected(id).is_some_and(|expected| expected != found);
+        self.inner.inbound().cancel(should_cancel);
     }
 
-    /// Queues a frame and returns at once. False if any of it was dropped: no such peer, no
-    /// stream, or a full queue (then `Unreachable` follows).
+    /// Queues a frame without blocking. Returns false if any of it was dropped, because the peer is
+    /// unknown, there is no stream, or the queue is full. For a known peer,
+    /// `PeerEvent::Unreachable` follows.
     pub fn send(&self, to: NodeId, frame: PeerFrame) -> bool {
         self.queue(to, StreamKind::Messages, frame)
     }
 
-    /// Like `send`, on the stream for what may take its time.
+    /// Like `send`, but uses the bulk stream, so that large data does not delay other messages.
     pub fn send_bulk(&self, to: NodeId, frame: PeerFrame) -> bool {
         self.queue(to, StreamKind::Bulk, frame)
     }
 
     fn queue(&self, to: NodeId, kind: StreamKind, frame: PeerFrame) -> bool {
         let Some(peer) = self.inner.peer(to) else { return false };
-        let dropped = peer.lane(kind).outbox.push(frame);
+        let dropped = peer.stream_queue(kind).outbox.push(frame);
         if dropped > 0 {
             peer.counters.send_failures.fetch_add(dropped, Relaxed);
         }
         dropped == 0
     }
 
-    /// Opens one. `None` for who is no peer; if it cannot be reached the tunnel ends.
+    /// Opens a tunnel to a peer, or returns `None` if `id` is not a peer. The tunnel closes if the
+    /// peer cannot be reached.
     pub fn tunnel_to(&self, id: NodeId) -> Option<Tunnel> {
         Some(tunnel::open(self.inner.ctx.clone(), self.inner.peer(id)?))
     }
 
-    /// Those that peers open, for whoever asks first.
+    /// Takes the receiver of inbound tunnels. Later calls return `None`.
     pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         lock(&self.inner.tunnels).take()
     }
 
-    /// Whether the stream to the peer stands.
+    /// Returns whether the outbound message stream to the peer is connected.
     pub fn is_up(&self, id: NodeId) -> bool {
         self.inner.peer(id).is_some_and(|peer| peer.up.load(Relaxed))
     }
 
-    /// Of every peer, in the order of their ids.
+    /// Returns the traffic counters of every peer.
     pub fn counters(&self) -> BTreeMap<NodeId, PeerCounters> {
         let peers = lock(&self.inner.peers);
         let read = |peer: &Peer| PeerCounters {
@@ -461,7 +497,7 @@ impl Peers {
         peers.iter().map(|(id, peer)| (*id, read(peer))).collect()
     }
 
-    /// Ends everything; the ports are free once the tasks have noticed.
+    /// Stops all listeners and streams. The ports are released once the aborted tasks have ended.
     pub fn stop(&self) {
         self.inner.stopped.store(true, Relaxed);
         for listener in lock(&self.inner.listeners).drain(..) {

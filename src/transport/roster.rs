@@ -1,15 +1,15 @@
-//! Who is in the cluster: the one question that is answered ahead of the handshake, because only
-//! a member can pass that and whoever asks is about to become one.
+//! The member list request. It is the only request answered without a handshake, because only
+//! members can pass the handshake, and the caller is about to become one.
 //!
 //! ```text
-//!   asker (no data yet)                     any member
+//!   joining member (no data yet)            any member
 //!   dial ------------ Question ------------> peer port
-//!        <------------ Roster -------------- its membership as applied, and the door
+//!        <------------ Roster -------------- its applied membership; then it closes
 //! ```
 //!
-//! Promises: the question is a few bytes and is answered once per connection; an answer larger
-//! than `PEER_ROSTER_BYTES_MAX` is neither sent nor read; whatever comes is decoded totally or
-//! refused. What the answer means for the asker is not decided here.
+//! The request is a few bytes, and is answered once per connection. A reply larger than
+//! `PEER_ROSTER_BYTES_MAX` is neither sent nor read, and any reply is either decoded completely or
+//! rejected. The caller decides what to do with it.
 
 use super::dial::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT};
 use super::frame::{Greeting, decode_greeting};
@@ -22,19 +22,21 @@ use crate::io::{Io, until};
 use crate::types::{ClusterId, Member, limits};
 use bytes::{BufMut, BytesMut};
 
-/// What one member says of its cluster.
+/// One member's description of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     /// The cluster version, which a joining member must support.
     pub protocol_version: u32,
+    /// The release of the member that replied.
     pub server_version: String,
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Empty when the asked member does not know yet itself. Without incarnations: they are
-    /// nobody's business but the members'.
+    /// The members, without their incarnations, which are secret. Empty if the replying member does
+    /// not know the membership yet.
     pub members: Vec<Member>,
 }
 
-/// `protocol version u32 | server version | cluster u64 | count | members`
+/// Appends a roster: `protocol version u32 | server version | cluster u64 | count | members`.
 pub fn encode_roster(roster: &Roster, out: &mut BytesMut) {
     let Roster { protocol_version, server_version, cluster, members } = roster;
     out.put_u32_le(*protocol_version);
@@ -46,6 +48,7 @@ pub fn encode_roster(roster: &Roster, out: &mut BytesMut) {
     }
 }
 
+/// Decodes what `encode_roster` wrote.
 pub fn decode_roster(r: &mut Reader<'_>) -> Result<Roster, DecodeError> {
     Ok(Roster {
         protocol_version: r.u32_le("protocol version")?,
@@ -55,10 +58,10 @@ pub fn decode_roster(r: &mut Reader<'_>) -> Result<Roster, DecodeError> {
     })
 }
 
-/// A row with nothing in it: an id, three empty lists, two flags.
+/// Minimum size of an encoded member: an ID, an empty name, two empty lists and two flags.
 const MEMBER_BYTES_MIN: usize = 13;
 
-/// Asks whoever listens at `addr` (`host:port`).
+/// Requests the member list from the member at `addr` (`host:port`).
 pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
     let clock = &*io.clock;
     let dialed = until(clock, clock.now() + DIAL_TIMEOUT, io.net.dial(addr.to_string())).await;
@@ -66,7 +69,7 @@ pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
     let question = greeting_bytes(&Greeting::Question { protocol_version: PROTOCOL_VERSION });
     write(&mut *connection.writer, question, clock, HANDSHAKE_TIMEOUT).await?;
     let mut reader = FrameReader::new(connection.reader);
-    // One deadline for the whole: a trickle of bytes is silence, too.
+    // Use one deadline for the whole reply, so that a trickle of bytes cannot extend it.
     let answer = reader.next(limits::PEER_ROSTER_BYTES_MAX, clock, HANDSHAKE_TIMEOUT);
     let payload = until(clock, clock.now() + HANDSHAKE_TIMEOUT, answer).await;
     match decode_greeting(&payload.ok_or(StreamError::Silent)??)? {

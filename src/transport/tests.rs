@@ -1,4 +1,4 @@
-//! Real sockets on the loopback device: two members and whoever disturbs them.
+//! Tests with two members and misbehaving peers, over real loopback sockets.
 
 use super::frame::{decode_greeting, decode_peer_frame, encode_peer_frame, message_cost};
 use super::outbox::{Outbox, encode_items};
@@ -21,8 +21,8 @@ use tokio::sync::mpsc;
 const CLUSTER: ClusterId = ClusterId(0xabc);
 const A: NodeId = NodeId(0xa);
 const B: NodeId = NodeId(0xb);
-/// Far beyond anything that is waited for: a test that hangs shall fail.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout that makes a hanging test fail. It is far longer than any expected wait.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Member {
     io: Io,
@@ -53,14 +53,14 @@ impl Member {
         }
         let book = Arc::new(Mutex::new(book));
         let io = tokio_backend::io(Handle::current());
-        let deadline = io.clock.now() + PATIENCE;
+        let deadline = io.clock.now() + TIMEOUT;
         loop {
             let (send, events) = mpsc::unbounded_channel();
             let sink = Arc::new(move |event| drop(send.send(event)));
             let addrs = vec![addr.to_owned()];
             match Peers::start(io.clone(), local.clone(), book.clone(), addrs, sink).await {
                 Ok(peers) => return Member { io, peers, book, events },
-                // A listener of the same test may not be quite gone.
+                // An earlier listener of this test may still hold the port.
                 Err(error) => assert!(io.clock.now() < deadline, "{error}"),
             }
             tokio::task::yield_now().await;
@@ -75,9 +75,9 @@ impl Member {
         self.peers.local_addrs()[0].clone()
     }
 
-    /// The first event that fits; others are passed over.
+    /// Waits for the first event for which `fits` returns `Some`, and skips the others.
     async fn expect<T>(&mut self, mut fits: impl FnMut(PeerEvent) -> Option<T>) -> T {
-        let deadline = self.io.clock.now() + PATIENCE;
+        let deadline = self.io.clock.now() + TIMEOUT;
         let events = &mut self.events;
         let wanted = async {
             loop {
@@ -141,7 +141,7 @@ fn append(index: u64, bytes: usize) -> Message {
     message(A, B, body)
 }
 
-/// Messages of the next frames, until there are `count`.
+/// Receives frames until they have delivered `count` Raft messages.
 async fn messages(member: &mut Member, count: usize) -> Vec<Message> {
     let mut all = Vec::new();
     while all.len() < count {
@@ -200,13 +200,13 @@ async fn another_cluster_is_refused_on_both_sides_until_the_right_one_returns() 
     let addr = b.addr();
     b.peers.stop();
     drop(b.peers);
-    // The events end when the last task has let go of the sink: nothing is left running.
+    // The channel closes when the last task drops the sink, which shows that no task is left.
     let all = async {
         while let Some(event) = b.events.recv().await {
             assert!(!matches!(event, PeerEvent::Frame { .. }), "{event:?} from another cluster");
         }
     };
-    until(&*b.io.clock, b.io.clock.now() + PATIENCE, all).await.expect("all tasks end");
+    until(&*b.io.clock, b.io.clock.now() + TIMEOUT, all).await.expect("all tasks end");
     let mut b = Member::start(identity(CLUSTER, B), &addr).await;
     a.up().await;
     assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(2)])));
@@ -225,7 +225,7 @@ async fn a_peer_that_restarts_is_reached_again() {
     assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(9)])));
     assert_eq!(messages(&mut again, 1).await, [heartbeat(9)]);
 
-    // And under another address.
+    // The peer is also reached after it moves to another address.
     let mut moved = Member::of(CLUSTER, B).await;
     a.peers.set_peer(B, vec![moved.addr()]);
     a.up().await;
@@ -269,7 +269,7 @@ async fn a_wiped_disk_is_told_so() {
 }
 
 #[tokio::test]
-async fn who_knows_what_only_members_know_is_met() {
+async fn an_unknown_member_that_proves_our_incarnation_is_reported() {
     let (mut a, b) = (Member::of(CLUSTER, A).await, Member::of(CLUSTER, NodeId(7)).await);
     b.book.lock().unwrap().add(A, None);
     b.peers.set_peer(A, vec![a.addr()]);
@@ -291,7 +291,7 @@ async fn new_members_find_each_other_at_their_addresses() {
     a.book.lock().unwrap().add(B, None);
     b.book.lock().unwrap().add(A, None);
     a.peers.set_peer(B, vec![b.addr()]);
-    // Nobody has met A yet, so it is not heard; and it is not told that anything is wrong.
+    // B has not dialed A yet, so it refuses A. A sees only an unreachable peer, not a refusal.
     a.expect(|event| (event == PeerEvent::Unreachable { peer: B }).then_some(())).await;
     assert!(!a.peers.is_up(B));
     b.peers.set_peer(A, vec![a.addr()]);
@@ -307,7 +307,7 @@ async fn nobody_there_is_unreachable() {
     free.peers.stop();
     a.peers.set_peer(B, vec![addr]);
     a.expect(|event| (event == PeerEvent::Unreachable { peer: B }).then_some(())).await;
-    let deadline = a.io.clock.now() + PATIENCE;
+    let deadline = a.io.clock.now() + TIMEOUT;
     while a.peers.send(B, PeerFrame::Raft(vec![heartbeat(1)])) {
         assert!(a.io.clock.now() < deadline, "in back-off a send is refused");
         tokio::task::yield_now().await;
@@ -327,11 +327,11 @@ async fn a_port_in_use_is_a_typed_error() {
     assert_eq!((addr, source.kind()), (a.addr(), io::ErrorKind::AddrInUse));
 }
 
-/// Reads until the other end closes; gives what came.
+/// Reads until the other end closes the connection, and returns the bytes.
 async fn drain(io: &Io, mut connection: Connection) -> BytesMut {
     let mut buf = BytesMut::new();
     let all = async { while !matches!(connection.reader.read(&mut buf).await, Ok(0) | Err(_)) {} };
-    until(&*io.clock, io.clock.now() + PATIENCE, all).await.expect("the stream is closed");
+    until(&*io.clock, io.clock.now() + TIMEOUT, all).await.expect("the stream is closed");
     buf
 }
 
@@ -352,7 +352,7 @@ async fn garbage_closes_the_connection_and_nothing_else() {
     assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(5)])));
     assert_eq!(messages(&mut b, 1).await, [heartbeat(5)]);
 
-    // A member that speaks in another's name loses its stream, not its peer.
+    // A forged sender ID ends the stream, but the member can reconnect.
     let forged = message(NodeId(0x666), B, MessageBody::VoteReply { granted: true });
     a.peers.send(B, PeerFrame::Raft(vec![forged]));
     a.expect(|event| (event == PeerEvent::Down { peer: B }).then_some(())).await;
@@ -362,12 +362,12 @@ async fn garbage_closes_the_connection_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_stranger_gets_an_answer_and_the_door() {
+async fn an_unknown_peer_is_refused_and_disconnected() {
     let b = Member::of(CLUSTER, B).await;
     let mut connection = b.io.net.dial(b.addr()).await.unwrap();
     let hello = identity(CLUSTER, NodeId(0x99)).hello(B, StreamKind::Messages, 7);
     let bytes = wire::greeting_bytes(&frame::Greeting::Hello(hello));
-    // Both hellos at once: the number in between is of no use to who has no proofs.
+    // Send both hellos at once: a dialer without proofs does not need the acceptor's nonce.
     connection.writer.write_all(bytes.clone()).await.unwrap();
     connection.writer.write_all(bytes).await.unwrap();
     let mut answer = drain(&b.io, connection).await;
@@ -382,9 +382,9 @@ async fn a_stranger_gets_an_answer_and_the_door() {
 }
 
 #[tokio::test]
-async fn who_is_about_to_join_is_told_who_is_in_the_cluster() {
+async fn a_joining_member_gets_the_member_list() {
     let b = Member::of(CLUSTER, B).await;
-    // It does not know itself yet, and says so.
+    // The member does not know the membership yet, so the list is empty.
     let roster = roster::ask(&b.io, &b.addr()).await.unwrap();
     assert_eq!((roster.cluster, roster.members.len()), (CLUSTER, 0));
     let row = |id, incarnation| crate::types::Member {
@@ -400,12 +400,12 @@ async fn who_is_about_to_join_is_told_who_is_in_the_cluster() {
     assert_eq!(roster.server_version, "3.6.0");
     assert_eq!(roster.members, [row(A, None), row(B, None)], "no incarnation is given away");
 
-    // More than anybody reads is not sent.
+    // A list that exceeds the size limit is not sent.
     let mut vast = row(A, None);
     vast.peer_urls = vec!["x".repeat(limits::PEER_ROSTER_BYTES_MAX)];
     b.book.lock().unwrap().set_roster(&[vast]);
     assert!(matches!(roster::ask(&b.io, &b.addr()).await, Err(wire::StreamError::Closed)));
-    // Nobody listens, or somebody else.
+    // The request fails if an HTTP server listens at the address, or if nothing does.
     let mut listener = b.io.net.listen("127.0.0.1:0".to_owned()).await.unwrap();
     let addr = listener.local_addr();
     #[allow(clippy::disallowed_methods, reason = "the other end is no member: it needs no Tasks")]
@@ -420,7 +420,7 @@ async fn who_is_about_to_join_is_told_who_is_in_the_cluster() {
     assert!(matches!(roster::ask(&b.io, &addr).await, Err(wire::StreamError::Io(_))));
 }
 
-/// What the outbox would write, in order.
+/// Returns the frames that the outbox would write, in order.
 fn taken(outbox: &Outbox, bytes_max: usize) -> Vec<PeerFrame> {
     let (mut items, mut out) = (Vec::new(), BytesMut::new());
     outbox.take(bytes_max, &mut items);

@@ -1,7 +1,8 @@
-//! A stream between two members that carries plain bytes both ways once the handshake is over: for clients that
-//! have reached a member which does not have their keyspace. Only a member that has proved who it is can open one.
+//! A stream between two members that carries unframed bytes in both directions after the handshake.
+//! It relays clients whose member has no replica of their keyspace. Only a member that has proved
+//! its identity can open one.
 //!
-//! It knows nothing of what is said in it, and ends with either side.
+//! A tunnel does not interpret the bytes, and ends when either side closes it.
 
 use super::dial::{self, Stream};
 use super::handshake::StreamKind;
@@ -12,9 +13,10 @@ use bytes::BytesMut;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
 
-/// What waits between the socket and whoever uses the tunnel, in each direction.
+/// Size of the buffer between the socket and the tunnel's user, in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// One end of a byte stream between two members.
 pub type Tunnel = DuplexStream;
 
 pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
@@ -33,7 +35,8 @@ pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
 
 pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {
     let (near, far) = duplex(BUFFER_BYTES);
-    // It will be believed about its clients' certificates.
+    // Require a proven identity, because this member will trust what the peer says about its
+    // clients' certificates.
     let is_proven = inner.ctx.book().published(from).is_some();
     if is_proven && inner.opened.try_send(near).is_ok() {
         carry(stream, far).await;
@@ -41,17 +44,17 @@ pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {
 }
 
 async fn carry(Stream { mut reader, mut writer }: Stream, end: Tunnel) {
-    let (mut said, mut heard) = split(end);
+    let (mut from_user, mut to_user) = split(end);
     let inward = async {
         while let Ok(bytes) = reader.bytes().await {
-            if bytes.is_empty() || heard.write_all(&bytes).await.is_err() {
+            if bytes.is_empty() || to_user.write_all(&bytes).await.is_err() {
                 return;
             }
         }
     };
     let outward = async {
         let mut bytes = BytesMut::with_capacity(BUFFER_BYTES);
-        while let Ok(1..) = said.read_buf(&mut bytes).await {
+        while let Ok(1..) = from_user.read_buf(&mut bytes).await {
             if writer.write_all(bytes.split().freeze()).await.is_err() {
                 return;
             }

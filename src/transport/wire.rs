@@ -1,4 +1,4 @@
-//! Frames over a connection's two halves, with a limit on silence.
+//! Reading and writing frames on a connection, with idle timeouts.
 
 use super::dial::HANDSHAKE_TIMEOUT;
 use super::frame::{Greeting, PeerFrame, decode_greeting, encode_greeting, encode_peer_frame};
@@ -10,29 +10,33 @@ use bytes::{Bytes, BytesMut};
 use std::io;
 use std::time::Duration;
 
-/// Room for one read: at least, and at most on the word of a frame's header.
+/// Minimum and maximum capacity reserved for one read. The maximum limits what an untrusted frame
+/// length can allocate.
 const READ_BYTES_MIN: usize = 64 << 10;
 const READ_BYTES_MAX: usize = 1 << 20;
-/// Payloads up to this size are copied out of the read buffer: an entry that stays in a log must
-/// not keep the heartbeats around it in memory.
+/// Payloads up to this size are copied out of the read buffer. Otherwise an entry that stays in the
+/// Raft log would keep the whole buffer in memory.
 const COPY_BYTES_MAX: usize = 16 << 10;
 
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
+    /// The connection failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The other end closed it between two frames.
+    /// The other end closed the stream between two frames.
     #[error("closed by the peer")]
     Closed,
-    /// Nothing came, or nothing could be written, for too long.
+    /// Nothing could be read or written for too long.
     #[error("connection timed out")]
     Silent,
+    /// The other end sent bytes that cannot be decoded.
     #[error("peer protocol error: {0}")]
     Garbage(#[from] DecodeError),
+    /// A Raft message named a sender or recipient other than the two ends of the stream.
     #[error("received a message with the wrong sender or recipient ID")]
     Forged,
-    /// This end wants it so.
+    /// This end closed the stream for the given reason.
     #[error("{0}")]
     Ended(&'static str),
 }
@@ -41,6 +45,7 @@ const ANSWERS_IN_HTTP: &str = "the peer URL answers in HTTP, so it is an etcd me
                                URL; etcd and Quorate members cannot be mixed in one cluster (see \
                                docs/migration.md)";
 
+/// Splits the bytes of a connection into frames.
 pub struct FrameReader {
     half: Box<dyn ReadHalf>,
     buf: BytesMut,
@@ -51,7 +56,7 @@ impl FrameReader {
         FrameReader { half, buf: BytesMut::new() }
     }
 
-    /// The payload of the next frame. Dropping the future loses nothing.
+    /// Returns the payload of the next frame. Dropping the future loses no data.
     pub async fn next(
         &mut self,
         bytes_max: usize,
@@ -59,7 +64,7 @@ impl FrameReader {
         silence: Duration,
     ) -> Result<Bytes, StreamError> {
         loop {
-            // As a frame's length, these bytes are far above every limit.
+            // "HTTP" cannot start a valid frame, because as a length it exceeds every limit.
             if self.buf.starts_with(b"HTTP") {
                 return Err(StreamError::Ended(ANSWERS_IN_HTTP));
             }
@@ -83,7 +88,7 @@ impl FrameReader {
         }
     }
 
-    /// Whatever comes, where frames have ended. Nothing at the stream's end.
+    /// Returns the next unframed bytes, for a tunnel. The result is empty at the end of the stream.
     pub async fn bytes(&mut self) -> io::Result<BytesMut> {
         if self.buf.is_empty() {
             self.buf.reserve(READ_BYTES_MIN);
@@ -92,13 +97,14 @@ impl FrameReader {
         Ok(self.buf.split())
     }
 
+    /// Reads and decodes the next handshake frame.
     pub async fn greeting(&mut self, clock: &dyn Clock) -> Result<Greeting, StreamError> {
         let payload = self.next(limits::PEER_HELLO_BYTES_MAX, clock, HANDSHAKE_TIMEOUT).await?;
         Ok(decode_greeting(&payload)?)
     }
 }
 
-/// Writes everything, unless that takes longer than `silence`.
+/// Writes all bytes, or fails if that takes longer than `silence`.
 pub async fn write(
     half: &mut dyn WriteHalf,
     bytes: Bytes,
@@ -111,6 +117,7 @@ pub async fn write(
     }
 }
 
+/// Encodes a greeting as a complete frame.
 pub fn greeting_bytes(greeting: &Greeting) -> Bytes {
     let mut out = BytesMut::new();
     let start = begin_frame(&mut out);
@@ -119,6 +126,7 @@ pub fn greeting_bytes(greeting: &Greeting) -> Bytes {
     out.freeze()
 }
 
+/// Appends a complete frame, including its header.
 pub fn put_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
     let start = begin_frame(out);
     encode_peer_frame(frame, out);
