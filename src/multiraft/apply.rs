@@ -1,13 +1,13 @@
-//! The applier: owns the store's trees, every keyspace and the membership, and runs committed
-//! entries against them, one job at a time.
+//! The applier owns the store's trees, every keyspace and the membership, and applies committed
+//! entries to them, one job at a time.
 //!
-//! What it promises: same entries in, same state and verdicts on every node. An entry at or below
-//! the applied index is skipped (it comes again after a crash); a gap is a broken invariant. A
-//! `StorageError` stops the member; nothing of the batch is then answered. An entry that cannot be
-//! decoded is such an error, because another release may be able to apply it.
+//! The same entries produce the same state and results on every node. An entry at or below the
+//! applied index is skipped, since entries are replayed after a crash. A gap is a broken invariant.
+//! A `StorageError` stops the member, and no request of that batch is answered. An entry that
+//! cannot be decoded is such an error, because another release may be able to apply it.
 //!
-//! What it refuses to know: terms and leaders, clocks, who waits (it filters by this process's
-//! `origin` only so that it need not keep replies nobody here asked for).
+//! The applier knows nothing of leaders, clocks or waiting clients. It filters results by this
+//! process's `origin` only to avoid keeping replies that no local client needs.
 
 use super::change::{RootChange, decode_context};
 use super::checkpoint::{Causes, CheckpointPolicy, Running};
@@ -34,94 +34,121 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Applied bytes after which the disk is asked again how much it has left.
-const LOOK_AT_DISK_BYTES: u64 = 1 << 20;
-/// Nodes that a step may add, however small the cache is.
+/// Number of applied bytes after which the free disk space is checked again.
+const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
+/// Bytes of dirty tree nodes that one step may always add, however small the cache is.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// What one entry came to, for the request that waits for it.
+/// The result of applying one entry, for the request that is waiting for it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedEntry {
+    /// The request that proposed the entry.
     pub id: RequestId,
+    /// The entry's index.
     pub index: LogIndex,
+    /// The entry's term.
     pub term: Term,
     /// The keyspace's revision after the entry.
     pub revision: i64,
+    /// The command's outcome, or the reason why it was refused.
     pub result: Result<Outcome, ApiError>,
-    /// The ranges of a txn, for whoever waits to read them.
+    /// The txn's deferred range reads, which the waiting client's thread performs.
     pub late: Vec<LateRange>,
 }
 
-/// Who tells the client is decided where the outcome is known.
+/// The outcome of a successful entry. The variant also determines which component replies to the
+/// client.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Told as soon as the state is visible.
+    /// A reply that is sent as soon as the new state is visible to readers.
     Reply(Reply),
-    /// Told by the core, which has to follow the change first: whoever hears of it finds it done.
+    /// A reply that the core sends after it has acted on the change, so that the client finds the
+    /// change in effect.
     Followed(Reply),
-    /// Told by the core as well.
+    /// The reply to a root command, which the core sends.
     Root(RootReply),
-    /// It was told.
+    /// The reply has already been sent.
     Answered,
-    /// The membership after a change, and the member it was about.
-    Members { member: Option<Member>, members: Vec<Member> },
-    /// The removal has begun and is answered when it is done.
+    /// The result of a membership change.
+    Members {
+        /// The affected member, unless it was removed or the change affected several.
+        member: Option<Member>,
+        /// All members after the change.
+        members: Vec<Member>,
+    },
+    /// A member's removal has begun. The reply follows when the removal is complete.
     Departing,
-    /// A physical compaction has begun; its answer comes when it is done, however long that takes.
+    /// A physical compaction has begun. The reply follows when it is complete, however long that
+    /// takes.
     Compacting,
 }
 
-/// How full things are: what decides on checkpoints, quota and back-pressure.
+/// Disk and memory usage, which drives checkpoints, the quota and backpressure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pressure {
-    /// Entry bytes applied since the newest checkpoint began, all groups together.
+    /// Entry bytes of all groups that are applied but not yet checkpointed.
     pub unsaved_bytes: u64,
+    /// Length of the store file.
     pub file_bytes: u64,
-    /// What the trees hold, written or not: what the quota is compared with.
+    /// Size of all trees, whether or not they are written yet. The quota applies to this.
     pub in_use_bytes: u64,
+    /// Size of the modified tree nodes that are only in memory.
     pub dirty_bytes: u64,
+    /// Size of all tree nodes in memory, clean and dirty.
     pub cache_bytes: u64,
-    /// What the store can still use, as last looked at: the disk's free space, free pages and the reserve file.
+    /// Space available to the store as of the last check: free disk space, free pages and the
+    /// reserve file.
     pub free_bytes: u64,
 }
 
-/// What one apply job did. `view` is the state after its last entry: publish it to readers
-/// before the core is told (`Action::Applied`), so that a barrier never runs ahead of it.
+/// The result of one apply job. Publish `view` to readers before notifying the core
+/// (`Action::Applied`), so that a read barrier never passes before its state is visible.
 #[derive(Debug)]
 pub struct AppliedBatch {
+    /// The group whose entries were applied.
     pub group: GroupId,
-    /// The last entry of the job; the group's applied index unless entries were skipped.
+    /// Index of the last entry processed. It is the group's applied index unless the entries were
+    /// skipped.
     pub index: LogIndex,
+    /// Term of the entry at `index`.
     pub term: Term,
-    /// Entries of this process's own requests, in log order.
+    /// The results of this process's own requests, in log order.
     pub results: Vec<AppliedEntry>,
     /// Watch events per revision, ascending.
     pub events: Vec<(i64, Vec<Event>)>,
-    /// Whether these carry previous values (`Applier::want_prev_kv`).
+    /// Whether `events` carry previous values (`Applier::want_prev_kv`).
     pub has_prev_kv: bool,
-    /// Revisions have come without events: watchers find them in the history.
+    /// Whether revisions were added without events, so that watchers must read them from the
+    /// history.
     pub has_leapt: bool,
+    /// Changes to leases, in log order.
     pub lease_changes: Vec<LeaseChange>,
-    /// Leases among them that ended by themselves.
+    /// How many of `lease_changes` are expiries.
     pub leases_expired: u64,
-    /// How many commands of each name were applied, by success. For metrics alone.
+    /// Counts of applied commands, for metrics: (command name, whether it succeeded, count).
     pub commands: Vec<(&'static str, bool, u32)>,
+    /// Changes to auth tokens, in log order.
     pub tokens: Vec<TokenChange>,
-    /// A verdict for every configuration change among the entries.
+    /// The index of each configuration change among the entries, with the change if Raft should
+    /// apply it.
     pub confs: Vec<(LogIndex, Option<ConfChange>)>,
-    /// All active alarms, when they changed.
+    /// All active alarms, if they changed.
     pub alarms: Option<Vec<(NodeId, AlarmKind)>>,
-    /// The membership, when it changed.
+    /// The root state, if it changed.
     pub root: Option<Arc<RootState>>,
+    /// The keyspace after the last entry.
     pub view: KeyspaceView,
+    /// The keyspace's revision after the last entry.
     pub revision: i64,
+    /// The rolling hash of the keyspace's state after the last entry.
     pub state_hash: u64,
-    /// The same at some indexes on the way: what replicas at different places compare.
+    /// State hashes at sampled log indexes, for comparing replicas that are at different indexes.
     pub sampled_hashes: Vec<(LogIndex, u64)>,
+    /// Disk and memory usage after the job.
     pub pressure: Pressure,
-    /// The state was replaced by a raft snapshot instead: `lease_changes` holds every lease,
-    /// watchers must catch up anew, no token is remembered, and raft is told later
-    /// (`Action::SnapshotDurable`).
+    /// Set if the batch installed a Raft snapshot instead of applying entries. `lease_changes` then
+    /// lists every lease, watchers must catch up from the history, and all auth tokens are dropped.
+    /// Raft is notified later (`Action::SnapshotDurable`).
     pub replaced: Option<SnapshotMeta>,
 }
 
@@ -129,57 +156,61 @@ pub struct AppliedBatch {
 pub(super) struct GroupState {
     pub keyspace: Keyspace,
     pub meta: GroupMeta,
-    /// Answers to physical compactions that have not finished.
+    /// Replies to physical compactions that have not finished.
     pub deferred: Vec<AppliedEntry>,
-    /// Since it was last looked at for folding.
+    /// Whether an apply job has run since the group was last considered for eviction.
     pub is_used: bool,
 }
 
-/// See the module's documentation.
+/// The state machines of all groups on this member. It applies committed entries to the store, and
+/// begins and finishes checkpoints.
 #[derive(Debug)]
 pub struct Applier {
     pub(super) store: Store,
     pub(super) path: PathBuf,
     pub(super) origin: u64,
-    /// Those that are not folded.
+    /// The groups that are loaded in memory, as opposed to evicted.
     pub(super) groups: BTreeMap<GroupId, Box<GroupState>>,
     pub(super) unused: Unused,
     pub(super) root: Arc<RootState>,
     pub(super) root_tree: Tree,
     pub(super) policy: CheckpointPolicy,
-    /// The store's bound on nodes in memory, dirty ones included.
+    /// The store's limit on tree nodes in memory, including dirty ones.
     pub(super) cache_bytes_max: u64,
     pub(super) running: Option<Running>,
-    /// A checkpoint was asked for, or is owed to an installed snapshot.
-    pub(super) wanted: bool,
+    /// Whether a checkpoint was requested, or is needed to make an installed snapshot durable.
+    pub(super) checkpoint_wanted: bool,
     pub(super) unsaved_bytes: u64,
     pub(super) unsaved_entries: u64,
-    /// Steps of background compaction: they change trees without an entry.
-    pub(super) unsaved_removals: u64,
-    /// What compactions and defragmentations have made dirty since a checkpoint last began.
+    /// Background steps, such as compaction, that are not yet checkpointed. They change trees
+    /// without an entry.
+    pub(super) pending_background_steps: u64,
+    /// Bytes dirtied by compaction and defragmentation since the last checkpoint began.
     pub(super) dirtied: Causes,
     pub(super) defragmentation: Option<Defragmentation>,
     /// Length of the file when it was last defragmented.
     pub(super) packed_bytes: u64,
-    /// What the disk had left when it was last asked, and how much had been applied then.
+    /// Space available to the store at the last check, which happened when `applied_bytes` was
+    /// `free_checked_at_bytes`.
     pub(super) free_bytes: u64,
     pub(super) space: Space,
-    pub(super) asked_at_bytes: u64,
+    pub(super) free_checked_at_bytes: u64,
     pub(super) applied_bytes: u64,
-    /// Installed states that no checkpoint holds yet.
-    pub(super) owed: Vec<(GroupId, SnapshotMeta)>,
+    /// Installed Raft snapshots that are not yet checkpointed.
+    pub(super) pending_snapshots: Vec<(GroupId, SnapshotMeta)>,
     /// Groups whose background compaction may have something to remove.
     pub(super) compacting: BTreeSet<GroupId>,
     pub(super) begun: Vec<(GroupId, LogIndex, KeyspaceView)>,
-    /// What both checkpoints hold of group 1, once one was finished.
-    pub(super) root_saved: LogIndex,
+    /// The root group's applied index in the older of the two checkpoints. Zero until this process
+    /// has finished a checkpoint.
+    pub(super) root_checkpointed: LogIndex,
     pub(super) next_pin: u64,
-    /// How many checkpoints were finished.
+    /// Number of checkpoints finished since the applier was opened.
     pub(super) checkpoints: u64,
 }
 
 impl Applier {
-    /// Opens every group that the store's newest checkpoint knows.
+    /// Opens every group in the store's latest checkpoint.
     pub fn open(
         store: Store,
         path: PathBuf,
@@ -210,62 +241,71 @@ impl Applier {
             policy,
             cache_bytes_max,
             running: None,
-            wanted: false,
+            checkpoint_wanted: false,
             unsaved_bytes: 0,
             unsaved_entries: 0,
-            unsaved_removals: 0,
+            pending_background_steps: 0,
             dirtied: Causes::default(),
             defragmentation: None,
             packed_bytes: 0,
             free_bytes: u64::MAX,
             space,
-            asked_at_bytes: 0,
+            free_checked_at_bytes: 0,
             applied_bytes: 0,
-            owed: Vec::new(),
+            pending_snapshots: Vec::new(),
             begun: Vec::new(),
-            root_saved: LogIndex::ZERO,
+            root_checkpointed: LogIndex::ZERO,
             next_pin: origin | 1,
             checkpoints: 0,
         };
         applier.look_at_disk();
-        applier.save_to_forget();
+        applier.checkpoint_if_replica_left();
         Ok(applier)
     }
 
+    /// Returns the store that holds the trees of all groups.
     pub fn store(&self) -> &Store {
         &self.store
     }
+    /// Returns the root state as of the root group's applied index.
     pub fn root(&self) -> Arc<RootState> {
         self.root.clone()
     }
-    /// Those that are not folded, of which alone `view`, `meta` and `state_hash` know. At a start none is.
+    /// Returns the groups that are not evicted. `view`, `meta` and `state_hash` know only these
+    /// groups. At startup no group is evicted.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.groups.keys().copied()
     }
+    /// Returns the number of checkpoints finished since the applier was opened.
     #[cfg(any(test, feature = "inside"))]
     pub fn checkpoints(&self) -> u64 {
         self.checkpoints
     }
+    /// Returns the number of keys in the group's overwrite buffer.
     #[cfg(any(test, feature = "inside"))]
     pub fn buffered_keys(&self, group: GroupId) -> u64 {
         self.groups.get(&group).map_or(0, |state| state.keyspace.buffered_keys())
     }
-    /// The newest state of a group, for readers.
+    /// Returns a view of the group's latest state, for readers.
     pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
         self.groups.get(&group).map(|state| state.keyspace.view())
     }
+    /// Returns the group's applied index, term and configuration.
     pub fn meta(&self, group: GroupId) -> Option<&GroupMeta> {
         self.groups.get(&group).map(|state| &state.meta)
     }
-    /// The group's applied index and the rolling hash of its state there: equal on every node.
+    /// Returns the group's applied index and the rolling hash of its state, which is equal on every
+    /// node at that index.
     pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
         let state = self.groups.get(&group)?;
         Some((state.meta.applied, state.keyspace.state_hash()))
     }
 
-    /// Runs one job, or as much of it as memory bears before the next checkpoint: the batch has the last entry
-    /// that was. `None` for a group that is no more. Jobs of one group come in log order; the last entry of a job
-    /// is never below the one of the job before.
+    /// Applies one job, or only a prefix of it if it dirties too much memory. The batch's `index`
+    /// is the last entry processed. Returns `None` if the group no longer exists.
+    ///
+    /// The jobs of one group must come in log order, and a job must never end before the previous
+    /// one.
     pub fn apply(
         &mut self,
         group: GroupId,
@@ -274,16 +314,17 @@ impl Applier {
         assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
         self.unfold(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
-            // Destroyed while the job was on its way.
+            // The group was destroyed while the job was queued.
             return Ok(None);
         };
         state.is_used = true;
         state.keyspace.set_buffer_bytes(self.policy.buffer_bytes);
         let mut last = entries.first().expect("an apply job has entries");
-        // Each entry may change pages of its own, of which every one is kept whole.
+        // Limit the dirty memory per step: each entry may change different pages, and each page is
+        // kept whole.
         let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
         let before = state.meta.applied;
-        let mut batch = Gathering::default();
+        let mut batch = BatchEffects::default();
         let mut root = (group == GroupId::ROOT)
             .then_some(Membership { root: &mut self.root, tree: &mut self.root_tree });
         for entry in entries {
@@ -323,32 +364,33 @@ impl Applier {
             self.follow_catalogue()?;
         }
         self.store.settle();
-        if self.applied_bytes - self.asked_at_bytes >= LOOK_AT_DISK_BYTES {
+        if self.applied_bytes - self.free_checked_at_bytes >= FREE_SPACE_CHECK_BYTES {
             self.look_at_disk();
         }
         let applied = self.batch(group, batch, before);
         Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
     }
 
-    /// What was gathered behind the entry `before`, and the state of the group after it.
-    fn batch(&self, group: GroupId, gathered: Gathering, before: LogIndex) -> AppliedBatch {
+    /// Builds a batch from the effects of the entries after `before`, and the group's current
+    /// state.
+    fn batch(&self, group: GroupId, effects: BatchEffects, before: LogIndex) -> AppliedBatch {
         let state = self.groups.get(&group).expect("only groups of this store are asked for");
         let view = state.keyspace.view();
         AppliedBatch {
             group,
             index: state.meta.applied,
             term: state.meta.term,
-            results: gathered.results,
-            events: gathered.events,
-            has_leapt: gathered.has_leapt,
+            results: effects.results,
+            events: effects.events,
+            has_leapt: effects.has_leapt,
             has_prev_kv: state.keyspace.wants_prev_kv(),
-            lease_changes: gathered.lease_changes,
-            leases_expired: gathered.leases_expired,
-            commands: gathered.commands,
-            tokens: gathered.tokens,
-            confs: gathered.confs,
-            alarms: gathered.alarms_changed.then(|| view.alarms(None)),
-            root: gathered.root_changed.then(|| self.root.clone()),
+            lease_changes: effects.lease_changes,
+            leases_expired: effects.leases_expired,
+            commands: effects.commands,
+            tokens: effects.tokens,
+            confs: effects.confs,
+            alarms: effects.alarms_changed.then(|| view.alarms(None)),
+            root: effects.root_changed.then(|| self.root.clone()),
             revision: state.keyspace.revision(),
             view,
             state_hash: state.keyspace.state_hash(),
@@ -358,15 +400,15 @@ impl Applier {
         }
     }
 
-    /// Whether the events of the jobs to come carry previous values. On by default.
-    pub fn want_prev_kv(&mut self, group: GroupId, wanted: bool) {
+    /// Sets whether the group's future watch events carry previous values. They do by default.
+    pub fn want_prev_kv(&mut self, group: GroupId, enabled: bool) {
         if let Some(state) = self.groups.get_mut(&group) {
-            state.keyspace.want_prev_kv(wanted);
+            state.keyspace.want_prev_kv(enabled);
         }
     }
 
-    /// One step of the group's background compaction. Gives the answers of physical compactions
-    /// that are complete, and whether there is more to do.
+    /// Runs one step of the group's background compaction. Returns whether more work remains, and
+    /// the replies to the physical compactions that have completed.
     pub fn compact_step(
         &mut self,
         group: GroupId,
@@ -376,39 +418,44 @@ impl Applier {
             return Ok((false, Vec::new()));
         };
         let dirty = self.store.sizes().dirty_bytes;
-        let removals = u64::from(state.keyspace.compaction_pending());
+        let background_steps = u64::from(state.keyspace.compaction_pending());
         let more = state.keyspace.compact_step(budget)?;
         let answered = if more { Vec::new() } else { std::mem::take(&mut state.deferred) };
         if !more {
             self.compacting.remove(&group);
         }
-        self.count_upkeep(removals, dirty, |by| &mut by.compaction);
+        self.count_background_step(background_steps, dirty, |by| &mut by.compaction);
         Ok((more, answered))
     }
 
-    /// The revision up to which the group is being compacted, and how many versions it holds.
+    /// Returns the target revision and the number of stored key versions, if the group is being
+    /// compacted.
     pub fn compaction(&self, group: GroupId) -> Option<(i64, u64)> {
         let keyspace = &self.groups.get(&group)?.keyspace;
         let revision = keyspace.compact_revision();
         keyspace.compaction_pending().then(|| (revision, self.versions(group)))
     }
+    /// Returns the number of key versions that the group stores, including tombstones.
     pub fn versions(&self, group: GroupId) -> u64 {
         self.groups.get(&group).map_or(0, |state| state.keyspace.versions())
     }
 
-    /// After a step of it, before which so much was `dirty`. It is saved often: its pages are changed once
-    /// each, so that costs nothing, and what they leave free takes the next ones. All at once would
-    /// make the file longer by as much.
-    pub(super) fn count_upkeep(
+    /// Accounts for one step of compaction or defragmentation. `dirty` is the store's dirty size
+    /// before the step.
+    ///
+    /// Such work is checkpointed often. That costs no extra writes, because each page changes only
+    /// once, and the freed pages are reused for the next steps. One checkpoint at the end would
+    /// grow the file by the size of all changed pages.
+    pub(super) fn count_background_step(
         &mut self,
-        removals: u64,
+        background_steps: u64,
         dirty: u64,
         cause: fn(&mut Causes) -> &mut u64,
     ) {
-        self.unsaved_removals += removals;
+        self.pending_background_steps += background_steps;
         self.store.settle();
         *cause(&mut self.dirtied) += self.store.sizes().dirty_bytes.saturating_sub(dirty);
-        self.wanted |= self.is_upkeep_ahead();
+        self.checkpoint_wanted |= self.is_background_work_ahead();
     }
     pub(super) fn is_compaction_awaited(&self) -> bool {
         self.compacting
@@ -416,18 +463,19 @@ impl Applier {
             .filter_map(|group| self.groups.get(group))
             .any(|state| !state.deferred.is_empty())
     }
-    pub(super) fn is_upkeep_ahead(&self) -> bool {
+    pub(super) fn is_background_work_ahead(&self) -> bool {
         let limit = match self.is_held_back() {
-            // Only compacting further can make the checkpoint smaller.
+            // The checkpoint does not fit on the disk, and only more compaction can shrink it.
             true => self.cache_bytes_max,
             false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
         };
-        self.dirtied.upkeep() >= limit.max(1)
+        self.dirtied.background_bytes() >= limit.max(1)
     }
 
-    /// Groups whose background compaction has work. While a checkpoint cannot keep up, none has.
+    /// Returns the groups whose background compaction has work. Returns none while checkpoints are
+    /// falling behind.
     pub fn compacting(&self) -> impl Iterator<Item = GroupId> + '_ {
-        let waits = self.is_overfull() || self.is_upkeep_ahead();
+        let waits = self.is_overfull() || self.is_background_work_ahead();
         self.compacting.iter().copied().filter(move |_| !waits)
     }
 }
@@ -438,7 +486,7 @@ struct Membership<'a> {
 }
 
 #[derive(Default)]
-struct Gathering {
+struct BatchEffects {
     results: Vec<AppliedEntry>,
     events: Vec<(i64, Vec<Event>)>,
     lease_changes: Vec<LeaseChange>,
@@ -452,7 +500,7 @@ struct Gathering {
     has_leapt: bool,
 }
 
-impl Gathering {
+impl BatchEffects {
     fn count(&mut self, name: &'static str, is_ok: bool) {
         match self.commands.iter_mut().find(|(n, ok, _)| *n == name && *ok == is_ok) {
             Some((_, _, count)) => *count += 1,
@@ -476,7 +524,7 @@ impl GroupState {
         entry: &Entry,
         origin: u64,
         root: Option<&mut Membership>,
-        batch: &mut Gathering,
+        batch: &mut BatchEffects,
     ) -> Result<(), StorageError> {
         let Proposal { id, caller, command } =
             decode_proposal(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
@@ -485,8 +533,8 @@ impl GroupState {
             AnyCommand::Root(command) => {
                 let name = command.name();
                 let result = match root {
-                    Some(place) => {
-                        Arc::make_mut(place.root).run(place.tree, entry.index, command)?
+                    Some(membership) => {
+                        Arc::make_mut(membership.root).run(membership.tree, entry.index, command)?
                     }
                     None => Err(ApiError::MemberNotFound),
                 };
@@ -516,7 +564,8 @@ impl GroupState {
         if matches!(command, Command::Compact(_) | Command::Load(_)) && applied.reply.is_ok() {
             batch.compacts = true;
         }
-        // The core refuses writes by the alarms it knows.
+        // The core refuses writes based on the alarms it knows, so it must see the change before
+        // the client does.
         let is_alarm = matches!(command, Command::Alarm(_));
         let outcome = if is_alarm { Outcome::Followed } else { Outcome::Reply };
         let physical = matches!(command, Command::Compact(CompactRequest { physical: true, .. }));
@@ -534,14 +583,14 @@ impl GroupState {
         Ok(())
     }
 
-    /// Decides a configuration change: a verdict for raft, and in the root group what it means
-    /// for the membership.
+    /// Applies a configuration change: decides whether Raft should adopt it, and in the root group
+    /// also updates the membership.
     fn conf_change(
         &mut self,
         entry: &Entry,
         origin: u64,
         root: Option<&mut Membership>,
-        batch: &mut Gathering,
+        batch: &mut BatchEffects,
     ) -> Result<(), StorageError> {
         let change =
             decode_conf_change(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
@@ -555,18 +604,18 @@ impl GroupState {
                      know",
                 ));
             }
-            (Some(place), None) if leaves => {
+            (Some(membership), None) if leaves => {
                 if let Some(conf) = &next {
-                    Arc::make_mut(place.root).on_left_joint(place.tree, conf)?;
+                    Arc::make_mut(membership.root).on_left_joint(membership.tree, conf)?;
                     batch.root_changed = true;
                 }
                 next.is_some()
             }
             (Some(_), None) => false,
-            (Some(place), Some((id, meaning))) => {
-                let before = place.root.clone();
-                let result = root_change(place, &change, (id, meaning), next.as_ref())?;
-                batch.root_changed |= !Arc::ptr_eq(&before, place.root);
+            (Some(membership), Some((id, member_change))) => {
+                let before = membership.root.clone();
+                let result = root_change(membership, &change, (id, member_change), next.as_ref())?;
+                batch.root_changed |= !Arc::ptr_eq(&before, membership.root);
                 let outcome = result.clone().map(|(_, outcome)| outcome);
                 self.answer(entry, id, origin, outcome, batch);
                 matches!(result, Ok((true, _)))
@@ -588,7 +637,7 @@ impl GroupState {
         id: RequestId,
         origin: u64,
         result: Result<Outcome, ApiError>,
-        batch: &mut Gathering,
+        batch: &mut BatchEffects,
     ) {
         if id.origin == origin {
             let (index, term) = (entry.index, entry.term);
@@ -599,36 +648,37 @@ impl GroupState {
     }
 }
 
-/// `Ok((whether raft's configuration changes, ..))`. `next` is the configuration after the
-/// change, if it fits.
+/// Checks and applies a membership change. The returned flag says whether Raft's configuration
+/// changes. `next` is the configuration after the change, or `None` if that would be invalid.
 #[allow(clippy::type_complexity)]
 fn root_change(
-    place: &mut Membership,
+    membership: &mut Membership,
     change: &ConfChange,
-    (request, meaning): (RequestId, RootChange),
+    (request, member_change): (RequestId, RootChange),
     next: Option<&ConfState>,
 ) -> Result<Result<(bool, Outcome), ApiError>, StorageError> {
-    let verdict = match (place.root.verdict(change, &meaning), next) {
+    let verdict = match (membership.root.verdict(change, &member_change), next) {
         (Ok(true), None) => Err(ApiError::NotEnoughStarted),
-        // It changes nothing for raft: whether it would fit does not matter.
+        // `next` is `None` here only if Raft's configuration does not change, and then it does not
+        // matter.
         (Ok(reconfigures), next) => Ok((reconfigures, next.cloned().unwrap_or_default())),
         (Err(error), _) => Err(error),
     };
     let (reconfigures, conf) = match verdict {
         Ok(verdict) => verdict,
         Err(error) => {
-            if place.root.departing.as_ref().is_some_and(|(_, departing)| *departing == meaning) {
-                // The members were departing for this: they stay.
-                Arc::make_mut(place.root).set_departing(place.tree, None)?;
+            if membership.root.departing.as_ref().is_some_and(|(_, departing)| *departing == member_change) {
+                // The refused change is the one that members were departing for, so they stay.
+                Arc::make_mut(membership.root).set_departing(membership.tree, None)?;
             }
             return Ok(Err(error));
         }
     };
-    let (id, departs) = (meaning.id(), matches!(meaning, RootChange::Depart(_)));
-    let root = Arc::make_mut(place.root);
-    root.apply(place.tree, request, meaning, &conf)?;
+    let (id, departs) = (member_change.id(), matches!(member_change, RootChange::Depart(_)));
+    let root = Arc::make_mut(membership.root);
+    root.apply(membership.tree, request, member_change, &conf)?;
     if departs {
-        // Answered when it is done: by the removal, under the same request.
+        // The removal itself replies later, under the same request ID.
         return Ok(Ok((false, Outcome::Departing)));
     }
     let member = root.members.get(&id).cloned();
@@ -637,7 +687,7 @@ fn root_change(
 }
 
 impl Applier {
-    /// Begins and ends groups as the catalogue says.
+    /// Creates and removes local replicas to match the catalogue.
     pub(super) fn follow_catalogue(&mut self) -> Result<(), StorageError> {
         let node = self.store.identity().node;
         let root = self.root.clone();
@@ -654,27 +704,28 @@ impl Applier {
             self.space.set_expiry_cost(group, 0);
             self.unused.left.insert(group);
             self.compacting.remove(&group);
-            self.forget_owed(group);
-            // The next checkpoint lists it no more: its pages are free then.
+            self.forget_pending_snapshot(group);
+            // The next checkpoint omits the group, which frees its pages.
             self.unsaved_entries += 1;
         }
         for (&group, listed) in &root.catalogue.groups {
             if self.groups.contains_key(&group) || self.is_folded(group) || !listed.is_on(node) {
                 continue;
             }
-            self.begin(group, GroupMeta::born(listed, node))?;
+            self.open_group(group, GroupMeta::born(listed, node))?;
             self.unsaved_entries += 1;
         }
-        self.save_to_forget();
+        self.checkpoint_if_replica_left();
         Ok(())
     }
 
-    /// Groups that were born or unfolded since this was last asked, as they were then.
+    /// Takes the groups that were created or loaded since the last call, each with its applied
+    /// index and view at that time.
     pub fn take_begun(&mut self) -> Vec<(GroupId, LogIndex, KeyspaceView)> {
         std::mem::take(&mut self.begun)
     }
 
-    /// The membership of a fetched state of group 1 takes the place of the old one.
+    /// Replaces the root state with the one in a Raft snapshot of the root group.
     fn replace_root(&mut self, trees: &mut BTreeMap<TreeKind, Tree>) -> Result<(), StorageError> {
         let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
             StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
@@ -684,12 +735,12 @@ impl Applier {
         self.follow_catalogue()
     }
 
-    /// Takes over a fetched state, unless the group already has it or a newer one. A checkpoint
-    /// is owed to it: only when that is durable may the log be told to start there.
+    /// Installs a fetched Raft snapshot, unless the group's state is at least as new. It requests a
+    /// checkpoint, which must be durable before the Raft log may restart at the snapshot's index.
     pub fn install(&mut self, ready: InstallReady) -> Result<Option<AppliedBatch>, StorageError> {
         let InstallReady { group, meta, mut trees } = ready;
         self.unfold(group)?;
-        // It may have been destroyed meanwhile.
+        // The group may have been destroyed during the fetch.
         if self.groups.get(&group).is_none_or(|state| meta.index <= state.meta.applied) {
             return Ok(None);
         }
@@ -702,32 +753,33 @@ impl Applier {
         let installed = (meta.index, meta.term);
         let conf = meta.conf.clone();
         let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
-        // Physical compactions that wait are answered once the new state is compacted as well.
+        // Pending physical compactions are answered once the snapshot's state has been compacted
+        // too.
         let before = self.groups.remove(&group).map(|state| state.deferred);
         let mut state = GroupState::new(keyspace, known);
         state.deferred = before.unwrap_or_default();
         self.compacting.insert(group);
         self.groups.insert(group, state);
         self.unsaved_entries += 1;
-        self.forget_owed(group);
-        self.owed.push((group, meta.clone()));
-        self.wanted = true;
+        self.forget_pending_snapshot(group);
+        self.pending_snapshots.push((group, meta.clone()));
+        self.checkpoint_wanted = true;
         let mut batch = self.boot_batch(group)?;
         batch.replaced = Some(meta);
         batch.has_leapt = true;
-        // What was skipped may have taken tokens back, and the state does not say which.
+        // The skipped entries may have revoked tokens, and the snapshot does not say which.
         batch.tokens.push(TokenChange::AllGone);
         Ok(Some(batch))
     }
 
-    /// The state of a group as if it had just been applied in one piece: all leases, all alarms,
-    /// the membership.
+    /// Returns a batch that describes the group's whole state: all leases, all alarms and, for the
+    /// root group, the membership.
     pub fn boot_batch(&self, group: GroupId) -> Result<AppliedBatch, StorageError> {
         let state = self.groups.get(&group).expect("only groups of this store are asked for");
         let mut lease_changes = Vec::new();
         for info in state.keyspace.view().leases()? {
             if info.granted > state.meta.applied {
-                // No leader could ever end it: see `LeaseLeader`.
+                // No leader could ever expire this lease (see `LeaseLeader`).
                 let found = format!(
                     "lease {}, granted by log entry {}, which has not been applied",
                     info.id, info.granted
@@ -748,16 +800,16 @@ impl Applier {
                 });
             }
         }
-        let gathered = Gathering {
+        let effects = BatchEffects {
             lease_changes,
             alarms_changed: true,
             root_changed: group == GroupId::ROOT,
-            ..Gathering::default()
+            ..BatchEffects::default()
         };
-        Ok(self.batch(group, gathered, LogIndex::ZERO))
+        Ok(self.batch(group, effects, LogIndex::ZERO))
     }
 
-    /// Pins the state of a group as it is, for another node to fetch.
+    /// Pins the group's current state as a Raft snapshot for another node to fetch.
     pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
         self.unfold(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
@@ -773,7 +825,8 @@ impl Applier {
             term: state.meta.term,
             conf: state.meta.conf.clone(),
         };
-        // Starts at a number drawn per process: a pin of an earlier life is never continued.
+        // The IDs start at a random number, so that a fetch from before a restart never matches a
+        // new pin.
         let id = self.next_pin;
         self.next_pin = self.next_pin.wrapping_add(2);
         Ok(Some(Pin { group, id, meta, trees }))

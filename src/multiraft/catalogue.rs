@@ -1,14 +1,14 @@
-//! The catalogue of groups, replicated in group 1: which keyspaces exist besides the default one, what
-//! they are called and what they may take.
+//! The catalogue of non-root groups, replicated in the root group: the named keyspaces and their
+//! settings.
 //!
-//! It alone creates a replica, and ends one; a message never does. An id is given out once: a
-//! late message, an old log or an old checkpoint of a destroyed group can never be taken for a
-//! younger one's.
+//! Only the catalogue creates and destroys replicas; a Raft message never does. Group IDs are never
+//! reused, so a late message, an old log or an old checkpoint of a destroyed group cannot be
+//! mistaken for that of a newer group.
 //!
-//! A group is born with the voters of its creation, at one fixed point of its log. A member of
-//! that time begins there, whenever it hears of the group, for it cannot have voted in it before;
-//! a member that came later begins with nothing and is filled by the group's leader. So does
-//! one that gets a group back which had moved away (`placement`).
+//! A group is created with a set of initial voters, at a fixed log position. An initial voter
+//! starts at that position whenever it learns of the group, which is safe because it cannot have
+//! voted in the group before. Any other member starts with an empty replica, which the group's
+//! leader fills. So does a member that gets a replica back after it had moved away (`placement`).
 
 use super::root::{RootState, row};
 use crate::btree::Tree;
@@ -25,34 +25,38 @@ use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A further group.
+/// The catalogue's record of one non-root group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listed {
-    /// The voters it was born with. Thousands have the same, and share them.
+    /// The group's initial voters. Groups with the same voters share the set, because there may be
+    /// thousands.
     pub born: Arc<BTreeSet<NodeId>>,
+    /// The keyspace's name and settings.
     pub keyspace: KeyspaceInfo,
-    /// What it was made for. A replica that has nothing yet is then not an empty keyspace without users, but one that lags.
+    /// Set if the keyspace was created to restore a backup. An empty replica is then known to be
+    /// lagging, and is not mistaken for an empty keyspace without users.
     pub load: Option<LoadId>,
-    /// `None` is on every member.
+    /// Where the replicas are. `None` means on every member.
     pub placement: Option<Box<Placement>>,
 }
 
 impl Listed {
+    /// Returns whether `member` should have a replica of this group.
     pub fn is_on(&self, member: NodeId) -> bool {
         self.placement.as_ref().is_none_or(|it| it.holders.contains(&member))
     }
 }
 
-/// The further groups at one applied index of group 1.
+/// The non-root groups, as of one applied index of the root group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalogue {
-    /// Shared between the catalogue's versions: each change makes a copy of it.
+    /// The groups by ID. The records are shared, because every change clones the catalogue.
     pub groups: BTreeMap<GroupId, Arc<Listed>>,
-    /// The newest id ever given out; 0 before the first.
+    /// The highest group ID ever assigned, or 0 if there is none.
     pub newest: GroupId,
     /// Whether any of the groups has a placement.
     pub has_placed: bool,
-    /// The members about which something was said.
+    /// The placement attributes of the members for which any were set.
     pub sites: BTreeMap<NodeId, Site>,
 }
 
@@ -61,23 +65,23 @@ const NEWEST: u8 = b'n';
 const SITE: u8 = b's';
 
 impl Catalogue {
-    /// The catalogue of a new cluster, whose first members found these groups.
+    /// Creates the catalogue of a new cluster, with `voters` as the initial voters of all `groups`.
     pub fn founded(
         groups: impl IntoIterator<Item = (GroupId, KeyspaceInfo)>,
         voters: &[NodeId],
     ) -> Catalogue {
         let born: Arc<BTreeSet<NodeId>> = Arc::new(voters.iter().copied().collect());
-        let further = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
+        let non_root = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
         let listed = |(group, keyspace)| {
             (group, Arc::new(Listed { born: born.clone(), keyspace, ..Listed::default() }))
         };
-        let groups: BTreeMap<_, _> = further.map(listed).collect();
+        let groups: BTreeMap<_, _> = non_root.map(listed).collect();
         let newest = groups.keys().next_back().copied().unwrap_or(GroupId::ROOT);
         Catalogue { groups, newest, ..Catalogue::default() }
     }
 
-    /// Makes a group of a new catalogue a placed one with this replica count. It starts on all the
-    /// voters it was born with; the planner then removes replicas, or adds some when members join.
+    /// Makes a group of a new catalogue a placed one with this replica count. It starts on all of
+    /// its initial voters. The planner then removes replicas, or adds some when members join.
     pub fn place_on_founders(&mut self, group: GroupId, copies: u64) {
         let Some(listed) = self.groups.get_mut(&group).map(Arc::make_mut) else { return };
         let voters = &*listed.born;
@@ -92,17 +96,17 @@ impl Catalogue {
         self.has_placed = true;
     }
 
-    /// Whether the id was given out and taken back.
+    /// Returns whether the group once existed and has been destroyed.
     pub fn is_destroyed(&self, group: GroupId) -> bool {
         group != GroupId::ROOT && group <= self.newest && !self.groups.contains_key(&group)
     }
 
-    /// What is agreed on about each.
+    /// Returns the settings of every named keyspace.
     pub fn listed(&self) -> BTreeMap<GroupId, KeyspaceInfo> {
         self.groups.iter().map(|(&group, listed)| (group, listed.keyspace.clone())).collect()
     }
 
-    /// The groups that are listed otherwise than `before`, new ones among them.
+    /// Returns the groups that are new or have changed since `before`.
     pub fn changed_since<'a>(
         &'a self,
         before: &'a Catalogue,
@@ -111,7 +115,7 @@ impl Catalogue {
         self.groups.iter().filter(differs).map(|(group, _)| *group)
     }
 
-    /// The group of the keyspace that is called so.
+    /// Returns the group of the keyspace with this name.
     pub fn find(&self, name: &str) -> Option<GroupId> {
         if name == DEFAULT_KEYSPACE {
             return Some(GroupId::ROOT);
@@ -119,12 +123,13 @@ impl Catalogue {
         self.groups.iter().find(|(_, listed)| listed.keyspace.name == name).map(|(group, _)| *group)
     }
 
-    /// Whether the group's keyspace is there for clients.
+    /// Returns the phase of the group's keyspace, or `Phase::Serving` if the group is not in the
+    /// catalogue.
     pub fn phase(&self, group: GroupId) -> Phase {
         self.groups.get(&group).map(|listed| listed.keyspace.phase).unwrap_or_default()
     }
 
-    /// The newest group's voters, if they are these.
+    /// Returns `born` as a shared set, reusing the newest group's set if it is equal.
     fn shared(&self, born: BTreeSet<NodeId>) -> Arc<BTreeSet<NodeId>> {
         let newest = self.groups.values().next_back().filter(|listed| *listed.born == born);
         newest.map_or_else(|| Arc::new(born), |listed| listed.born.clone())
@@ -136,7 +141,7 @@ impl Catalogue {
             GROUP => {
                 let born =
                     decode_members(&mut reader).map_err(|_| "a Raft group without voters")?;
-                // Groups had no names at first.
+                // Legacy records end here, without a name.
                 let keyspace = match reader.remaining() {
                     0 => unnamed(GroupId(id)),
                     _ => decode_keyspace(&mut reader).map_err(|error| error.what)?,
@@ -198,7 +203,7 @@ impl Catalogue {
     }
 }
 
-/// What a group is listed as that nobody has named.
+/// Returns the default settings for a group that has no name, which is called `group-<id>`.
 pub fn unnamed(group: GroupId) -> KeyspaceInfo {
     KeyspaceInfo { name: format!("group-{}", group.0), ..KeyspaceInfo::default() }
 }
@@ -206,7 +211,8 @@ pub fn unnamed(group: GroupId) -> KeyspaceInfo {
 pub(super) type Verdict<T> = Result<Result<T, ApiError>, StorageError>;
 
 impl RootState {
-    /// A further group on its homes, or on all voters that stay; or the one that is there already.
+    /// Creates a non-root group on the members of `placement`, or else on all voters that are not
+    /// departing. Returns the existing group if it has the same name and settings.
     pub(super) fn create_keyspace(
         &mut self,
         tree: &mut Tree,
@@ -221,13 +227,13 @@ impl RootState {
         let phase = if load.is_some() { Phase::Loading } else { Phase::Serving };
         let keyspace = KeyspaceInfo { name, quota_bytes, phase, ..KeyspaceInfo::default() };
         if let Some(group) = self.catalogue.find(&keyspace.name) {
-            // Whoever asks twice, because the first answer got lost, has what was asked for.
-            // Who loads must bring the same pieces: those of two would be mixed.
-            let Listed { keyspace: there, load: loaded, .. } = &*self.catalogue.groups[&group];
+            // Creation is idempotent, so that a client can retry after a lost reply. A restore must
+            // have the same load ID, or the chunks of two backups would be mixed.
+            let Listed { keyspace: existing, load: loaded, .. } = &*self.catalogue.groups[&group];
             let copies = |it: Option<&Placement>| it.map(|it| it.copies);
             let is_same = copies(self.catalogue.placement(group)) == copies(placement.as_ref())
-                && there.quota_bytes == quota_bytes
-                && (there.phase == phase || there.phase == Phase::Serving)
+                && existing.quota_bytes == quota_bytes
+                && (existing.phase == phase || existing.phase == Phase::Serving)
                 && load.is_none_or(|id| id.0 > 0 && *loaded == load);
             return Ok(if is_same { Ok(group) } else { Err(ApiError::KeyspaceExists) });
         }

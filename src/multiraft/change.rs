@@ -1,9 +1,9 @@
-//! What a configuration change of group 1 means for the membership, and the bytes that carry it.
+//! Membership changes, and their encoding as the context of the root group's configuration changes.
 //!
-//! A change of several members at once goes through a joint configuration (thesis 4.3): from the
-//! entry that enters it to the one that leaves it, the old voters and the new ones must both
-//! agree. Who is added or promoted is a member from the first entry on; who is removed stays one
-//! until the second, because its vote is still needed.
+//! A change of several members at once goes through a joint configuration (Raft thesis, section
+//! 4.3). From the entry that enters it to the entry that leaves it, both the old and the new voters
+//! must reach a quorum. Additions and promotions take effect with the first entry. A removed member
+//! stays until the second, because its vote is still needed.
 
 use super::root::RootState;
 use crate::codec::member::{decode_member, encode_member};
@@ -13,35 +13,43 @@ use crate::types::{ConfChange, ConfChangeKind, Member, NodeId, RequestId};
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeSet;
 
-/// Members that one joint change may name; an operator's hand, not a program's.
+/// Maximum number of members in one joint change. It is sized for manual changes by an operator.
 pub const JOINT_CHANGES_MAX: usize = 32;
 
-/// What a configuration change of group 1 means for the membership; the change's context.
+/// A membership change, carried in the context of a configuration change of the root group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RootChange {
+    /// Adds a voter or a learner.
     Add(Member),
+    /// Removes a member.
     Remove(NodeId),
+    /// Makes a learner a voter.
     Promote(NodeId),
-    /// A voter becomes a learner. Only as part of a joint change.
+    /// Makes a voter a learner. It is valid only as part of a joint change.
     Demote(NodeId),
+    /// Replaces a member's peer URLs.
     UpdatePeerUrls {
+        /// The member to update.
         id: NodeId,
+        /// The new peer URLs.
         peer_urls: Vec<String>,
     },
-    /// Several at once, through a joint configuration.
+    /// Makes several changes at once, through a joint configuration.
     Joint {
+        /// The changes, each for a different member.
         changes: Vec<RootChange>,
+        /// Whether to leave the joint configuration automatically, without `LeaveJoint`.
         auto_leave: bool,
     },
-    /// Ends a joint configuration that does not end by itself.
+    /// Leaves a joint configuration that was entered without `auto_leave`.
     LeaveJoint,
-    /// The members that this change removes are to leave every other group first; then the leader
-    /// proposes the change itself.
+    /// Marks the members that the inner change removes as departing. Once they have left all
+    /// non-root groups, the leader proposes the inner change itself.
     Depart(Box<RootChange>),
 }
 
 impl RootChange {
-    /// The member it is about, or `NodeId::NONE` when it is about none or several.
+    /// Returns the affected member, or `NodeId::NONE` if the change affects none or several.
     pub fn id(&self) -> NodeId {
         match self {
             RootChange::Add(member) => member.id,
@@ -52,7 +60,7 @@ impl RootChange {
         }
     }
 
-    /// Whom the change removes.
+    /// Returns the members that the change removes.
     pub fn removes(&self) -> BTreeSet<NodeId> {
         match self {
             RootChange::Remove(id) => BTreeSet::from([*id]),
@@ -64,7 +72,8 @@ impl RootChange {
         }
     }
 
-    /// The configuration change that carries this one. `root` says what the members are now.
+    /// Builds the Raft configuration change that carries this change. `root` is the current
+    /// membership.
     pub fn conf_change(&self, request: RequestId, root: &RootState) -> ConfChange {
         let (joint, auto_leave) = match self {
             RootChange::Joint { auto_leave, .. } => (true, *auto_leave),
@@ -74,9 +83,9 @@ impl RootChange {
         ConfChange { changes, joint, auto_leave, context: encode_context(request, self) }
     }
 
-    /// What raft is told.
+    /// Returns the changes to Raft's configuration that this change implies.
     pub(super) fn steps(&self, root: &RootState) -> Vec<(ConfChangeKind, NodeId)> {
-        let as_it_is = |id: &NodeId| match root.members.get(id) {
+        let current_role = |id: &NodeId| match root.members.get(id) {
             Some(member) if member.is_learner => (ConfChangeKind::AddLearner, *id),
             _ => (ConfChangeKind::AddVoter, *id),
         };
@@ -88,10 +97,10 @@ impl RootChange {
             RootChange::Promote(id) => vec![(ConfChangeKind::AddVoter, *id)],
             RootChange::Demote(id) => vec![(ConfChangeKind::AddLearner, *id)],
             RootChange::Remove(id) => vec![(ConfChangeKind::Remove, *id)],
-            // These change nothing for raft: the kind repeats what the member is.
-            RootChange::UpdatePeerUrls { id, .. } => vec![as_it_is(id)],
+            // These two change nothing for Raft, so the step repeats the member's current role.
+            RootChange::UpdatePeerUrls { id, .. } => vec![current_role(id)],
             RootChange::Depart(change) => {
-                change.removes().first().map(as_it_is).into_iter().collect()
+                change.removes().first().map(current_role).into_iter().collect()
             }
             RootChange::Joint { changes, .. } => {
                 changes.iter().flat_map(|change| change.steps(root)).collect()
@@ -101,7 +110,7 @@ impl RootChange {
     }
 }
 
-/// The context of a configuration change: who waits for it, and what it means.
+/// Encodes the context of a configuration change: the waiting request and the membership change.
 pub fn encode_context(request: RequestId, change: &RootChange) -> Bytes {
     let mut out = BytesMut::new();
     put_varint(&mut out, request.origin);
@@ -110,7 +119,7 @@ pub fn encode_context(request: RequestId, change: &RootChange) -> Bytes {
     out.freeze()
 }
 
-/// `None` for bytes that are no context.
+/// Decodes what `encode_context` wrote. Returns `None` if the bytes are invalid.
 pub fn decode_context(bytes: &Bytes) -> Option<(RequestId, RootChange)> {
     let mut reader = Reader::new(bytes);
     let request = RequestId {
@@ -121,7 +130,7 @@ pub fn decode_context(bytes: &Bytes) -> Option<(RequestId, RootChange)> {
     Some((request, change))
 }
 
-/// A change that says no more than whom it is about.
+/// Appends a change that consists only of a tag and a member ID.
 pub fn put_tagged(out: &mut BytesMut, tag: u64, id: NodeId) {
     put_varint(out, tag);
     put_varint(out, id.0);
@@ -137,7 +146,7 @@ fn encode_change(change: &RootChange, out: &mut BytesMut) {
         RootChange::Promote(id) => put_tagged(out, 3, *id),
         RootChange::UpdatePeerUrls { id, peer_urls } => {
             put_varint(out, 4);
-            // A member row carries ids and URLs already; the other fields stay empty.
+            // Reuse the member encoding for the ID and URLs, and leave its other fields empty.
             let row = Member { id: *id, peer_urls: peer_urls.clone(), ..Member::default() };
             encode_member(&row, out);
         }
@@ -156,7 +165,7 @@ fn encode_change(change: &RootChange, out: &mut BytesMut) {
     }
 }
 
-/// A departure holds a joint change, which holds plain ones: no deeper.
+/// Maximum nesting depth: a `Depart` may contain a `Joint`, which contains plain changes.
 const DEPTH_MAX: usize = 2;
 
 fn decode_change(reader: &mut Reader, depth: usize) -> Option<RootChange> {

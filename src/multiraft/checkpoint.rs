@@ -1,13 +1,14 @@
-//! When a checkpoint is due, what it covers, and what follows from its end.
+//! The applier's side of checkpoints: when one is due, what it covers, and what follows when it
+//! ends.
 //!
-//! A checkpoint is begun by the applier between two jobs (it freezes every tree of every group
-//! that is not folded, and the groups' metas of that moment), stepped elsewhere, and finished by the applier again.
-//! It covers only entries the applier has run, and the host gives the applier only entries that
-//! are durable in this node's WAL: so no store is ever ahead of its log, save by an installed
+//! The applier begins a checkpoint between two apply jobs, by freezing the trees and metadata of
+//! all groups that are not evicted. The store worker writes it, and the applier then finishes it. A
+//! checkpoint covers only applied entries, and the host hands out only entries that are durable in
+//! this node's WAL. The store is therefore never ahead of the WAL, except after installing a Raft
 //! snapshot (see `snapshots`).
 //!
-//! The log may be freed up to the *older* of the store's two valid metas: if the newest one turns
-//! out damaged, the older one and the log after it still make the whole state.
+//! The WAL may be trimmed only up to the *older* of the store's two checkpoints. If the newer one
+//! turns out to be damaged, the older one and the WAL still yield the whole state.
 
 use super::apply::{Applier, GroupState, Pressure};
 use super::meta::GroupMeta;
@@ -19,18 +20,20 @@ use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term, lim
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// When a checkpoint is due.
+/// Thresholds for checkpoints, defragmentation and eviction.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointPolicy {
-    /// Entry bytes applied since the last one began (the WAL's tail beyond the store).
+    /// A checkpoint is due when this many entry bytes are applied but not yet checkpointed.
     pub tail_bytes: u64,
-    /// Entries applied since the last one began; small in tests and simulations.
+    /// A checkpoint is due when this many entries are applied but not yet checkpointed. Tests and
+    /// simulations use small values.
     pub tail_entries: u64,
-    /// A file that is a quarter longer than what it holds, and so many bytes more, is shortened.
+    /// The file is defragmented once it exceeds 1.25 times the size of its contents by this many
+    /// bytes.
     pub slack_bytes: u64,
-    /// A keyspace that is saved, and not used for so long, is folded.
+    /// A checkpointed keyspace is evicted after this many milliseconds without use.
     pub fold_ms: u64,
-    /// What overwritten keys of a large keyspace may take while they wait (`btree::Buffered`).
+    /// Maximum size of a large keyspace's overwrite buffer (`btree::Buffered`).
     pub buffer_bytes: u64,
 }
 
@@ -46,64 +49,71 @@ impl Default for CheckpointPolicy {
     }
 }
 
-/// So little that it does not matter how often it is written.
+/// A checkpoint this small is cheap no matter how often it is written.
 const CHEAP_BYTES: u64 = 1 << 20;
 /// Takes the place of `CheckpointPolicy::tail_bytes` while the disk is short of space.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
 
-/// Bytes of the store, by what has changed their pages.
+/// Bytes of the store, broken down by what changed their pages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Causes {
+    /// Bytes changed by applying entries.
     pub requests: u64,
+    /// Bytes changed by background compaction.
     pub compaction: u64,
+    /// Bytes moved by defragmentation.
     pub defragmentation: u64,
 }
 
 impl Causes {
-    pub(super) fn upkeep(&self) -> u64 {
+    pub(super) fn background_bytes(&self) -> u64 {
         self.compaction + self.defragmentation
     }
 
-    /// `bytes` in the same proportions.
+    /// Splits `bytes` among the causes, in the same proportions as `self`.
     fn share(&self, bytes: u64) -> Causes {
-        let all = u128::from(self.requests + self.upkeep()).max(1);
+        let all = u128::from(self.requests + self.background_bytes()).max(1);
         let part = |of| (u128::from(bytes) * u128::from(of) / all) as u64;
         let (compaction, defragmentation) = (part(self.compaction), part(self.defragmentation));
         Causes { requests: bytes - compaction - defragmentation, compaction, defragmentation }
     }
 }
 
-/// A checkpoint under way.
+/// The state of the checkpoint in progress.
 #[derive(Debug, Default)]
 pub(super) struct Running {
-    /// What the unsaved counters were when it began.
+    /// The bytes that were not yet checkpointed when it began. The next fields are the same for the
+    /// other counters.
     bytes: u64,
     entries: u64,
-    removals: u64,
+    background_steps: u64,
     dirty: Causes,
-    /// How many of the owed snapshots it covers.
-    owed: usize,
-    /// `Unused::left` when it began.
+    /// How many leading items of `Applier::pending_snapshots` the checkpoint covers.
+    pending_snapshots: usize,
+    /// The value of `Unused::left` when the checkpoint began.
     left: BTreeSet<GroupId>,
 }
 
-/// What a finished checkpoint means for the core.
+/// The result of a finished checkpoint, to be reported to the core.
 #[derive(Debug, Default)]
 pub struct CheckpointOutcome {
-    /// Per group that either of the two valid metas knows, what both hold:
-    /// `Action::CheckpointDone`. A folded one is among them only once.
+    /// For each group in either of the two checkpoints, the applied index that both contain
+    /// (`Action::CheckpointDone`). An evicted group is listed only once after its eviction.
     pub held: Vec<(GroupId, LogIndex)>,
-    /// Installed snapshots that are durable now: `Action::SnapshotDurable` each, before `held`.
+    /// Installed Raft snapshots that are now durable. Report each with `Action::SnapshotDurable`,
+    /// before `held`.
     pub durable: Vec<(GroupId, SnapshotMeta)>,
+    /// The bytes that the checkpoint wrote, by cause.
     pub written: Causes,
 }
 
-/// Group 1's part of `CheckpointOutcome::held`.
+/// Returns the root group's index in `CheckpointOutcome::held`, or zero if it is absent.
 pub fn root_held(held: &[(GroupId, LogIndex)]) -> LogIndex {
     held.iter().find(|(group, _)| *group == GroupId::ROOT).map_or(LogIndex::ZERO, |root| root.1)
 }
 
 impl Applier {
+    /// Returns the current disk and memory usage.
     pub fn pressure(&self) -> Pressure {
         let sizes = self.store.sizes();
         Pressure {
@@ -116,70 +126,73 @@ impl Applier {
         }
     }
 
-    /// Asks the disk how much it has left. The applier does so itself as it applies and saves; a
-    /// driver does when nothing happens, because others write to the same disk. One that does not
-    /// answer refuses nothing: a write that fails will say so itself.
+    /// Refreshes the free disk space. The applier does so itself as it applies entries and finishes
+    /// checkpoints. The driver must do so while idle, because other processes write to the same
+    /// disk. If the query fails, space counts as unlimited, since a failing write will report the
+    /// problem.
     pub fn look_at_disk(&mut self) {
-        self.asked_at_bytes = self.applied_bytes;
+        self.free_checked_at_bytes = self.applied_bytes;
         let reusable = self.store.reusable();
         let own = reusable.free_bytes + reusable.releasable_bytes + self.space.reserve_file_bytes;
         self.free_bytes = self.store.free_bytes().unwrap_or(u64::MAX).saturating_add(own);
     }
 
-    /// Asks for a checkpoint at the next opportunity (idle, SIGTERM, the operator).
+    /// Requests a checkpoint at the next opportunity, for example when idle, on SIGTERM or for the
+    /// operator.
     pub fn request_checkpoint(&mut self) {
-        self.wanted |= self.has_unsaved() || !self.owed.is_empty();
+        self.checkpoint_wanted |= self.has_changes_to_checkpoint() || !self.pending_snapshots.is_empty();
     }
 
-    /// Whether one should begin now.
+    /// Returns whether a checkpoint should begin now.
     pub fn is_checkpoint_due(&self) -> bool {
         if self.running.is_some() {
             return false;
         }
-        self.wanted
+        self.checkpoint_wanted
             || self.unsaved_bytes >= self.policy.tail_bytes
             || self.unsaved_entries >= self.policy.tail_entries
             || (self.space.policy.is_short && self.unsaved_bytes >= SHORT_TAIL_BYTES)
-            || (self.has_unsaved() && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
+            || (self.has_changes_to_checkpoint() && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
     }
 
-    /// Whether one would write little more than the log has since the last. Then it may as well come
-    /// early: a start has less to repeat. Changes all over a large store are better saved together,
-    /// because each costs a page.
+    /// Returns whether a checkpoint would write little more than the WAL has since the last one. If
+    /// so, it may as well run early, which shortens the replay at startup. Scattered changes in a
+    /// large store are better checkpointed together, because each costs a page.
     pub fn is_checkpoint_cheap(&self) -> bool {
         self.store.sizes().dirty_bytes <= 2 * self.unsaved_bytes + CHEAP_BYTES
     }
 
-    /// Whether a checkpoint would save anything. Nodes that only old views hold are dirty as well,
-    /// and another checkpoint would not clean them.
-    fn has_unsaved(&self) -> bool {
-        self.unsaved_entries > 0 || self.unsaved_removals > 0
+    /// Returns whether there are changes to checkpoint. The dirty size cannot tell, because it
+    /// includes nodes that only old views hold, which a checkpoint would not clean.
+    fn has_changes_to_checkpoint(&self) -> bool {
+        self.unsaved_entries > 0 || self.pending_background_steps > 0
     }
 
-    /// Entries applied since the newest checkpoint began.
+    /// Returns the number of entries that are applied but not yet checkpointed.
     pub fn unsaved_entries(&self) -> u64 {
         self.unsaved_entries
     }
 
-    /// Whether apply jobs should wait until the running checkpoint is finished, as compaction does
-    /// by itself: what it has not written stays in memory, and new changes come on top. A driver
-    /// that waits makes raft stop handing out entries here, and a leader that refuses proposals;
-    /// nothing grows.
+    /// Returns whether apply jobs should wait for the running checkpoint, as compaction does. Its
+    /// unwritten pages stay in memory, and new changes would add to them. While the driver waits,
+    /// Raft stops handing out entries and a leader refuses proposals, so memory stays bounded.
     pub fn is_overfull(&self) -> bool {
         let is_full = || self.store.sizes().dirty_bytes >= self.cache_bytes_max;
         self.is_far_ahead() || self.running.is_some() && is_full()
     }
 
-    /// The half of it that nobody else changes: the checkpoint's thread uses memory as well.
+    /// The part of `is_overfull` that depends only on the applier. The dirty size also depends on
+    /// the checkpoint's thread.
     pub(super) fn is_far_ahead(&self) -> bool {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
 
-    /// Whether the one that runs should take all that the disk gives: somebody waits, room is short, or
-    /// writes would soon be refused, which they are at twice the tail.
+    /// Returns whether the running checkpoint should write at full speed: a request is waiting for
+    /// it, disk space or memory is short, or writes would soon be held back, which happens at twice
+    /// `tail_bytes`.
     pub fn is_checkpoint_urgent(&self) -> bool {
         self.running.is_some()
-            && (!self.owed.is_empty()
+            && (!self.pending_snapshots.is_empty()
                 || self.is_asked_to_defragment()
                 || self.is_short_of_space()
                 || self.unsaved_bytes >= (self.policy.tail_bytes / 4).saturating_mul(5)
@@ -188,8 +201,8 @@ impl Applier {
                 || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
     }
 
-    /// How many bytes of freed pages may stay unused for the sake of copies of the file. The limit is below what
-    /// starts a defragmentation.
+    /// Returns how many bytes of freed pages may stay unused, so that a concurrent copy of the file
+    /// stays valid. The limit is below the threshold for defragmentation.
     pub fn copy_window_bytes(&self) -> u64 {
         if self.defragmentation.is_some() || self.is_short_of_space() {
             return 0;
@@ -198,12 +211,13 @@ impl Applier {
         bytes.min(self.free_bytes / 16)
     }
 
+    /// Returns whether a checkpoint has begun and not yet finished.
     pub fn is_checkpoint_running(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Freezes the state of this moment. The job is stepped to its end on any thread. Unlike
-    /// `try_begin_checkpoint` it reserves no space.
+    /// Freezes the current state and returns the job that writes it, which may run on any thread.
+    /// Unlike `try_begin_checkpoint`, it reserves no disk space.
     pub fn begin_checkpoint(&mut self) -> Result<CheckpointJob, StorageError> {
         let trees = self.checkpoint_trees()?;
         Ok(self.begin_checkpoint_with(trees))
@@ -215,12 +229,13 @@ impl Applier {
         self.store.raise_format(version.store_format());
     }
 
-    /// The version that the data directory durably requires.
+    /// Returns the cluster version that the data directory durably requires.
     pub fn prepared_version(&self) -> ClusterVersion {
         ClusterVersion::of_store_format(self.store.durable_format())
     }
 
-    /// Begins a checkpoint that saves nothing: see `Store::begin_empty_checkpoint`.
+    /// Begins an empty checkpoint, which writes only a meta page (see
+    /// `Store::begin_empty_checkpoint`).
     pub fn begin_release(&mut self) -> CheckpointJob {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
         self.running = Some(Running::default());
@@ -228,7 +243,7 @@ impl Applier {
         self.store.begin_empty_checkpoint()
     }
 
-    /// The trees of all groups that are not folded, as of this moment.
+    /// Returns current views of the trees of all groups that are not evicted.
     pub(super) fn checkpoint_trees(
         &mut self,
     ) -> Result<Vec<(GroupId, TreeKind, View)>, StorageError> {
@@ -253,21 +268,21 @@ impl Applier {
         let ended = left.iter().copied().filter(|group| !self.is_folded(*group));
         let part = self.groups().chain(ended).collect();
         let mut dirty = std::mem::take(&mut self.dirtied);
-        dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.upkeep());
+        dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.background_bytes());
         self.running = Some(Running {
             dirty,
             left,
             bytes: self.unsaved_bytes,
             entries: self.unsaved_entries,
-            removals: self.unsaved_removals,
-            owed: self.owed.len(),
+            background_steps: self.pending_background_steps,
+            pending_snapshots: self.pending_snapshots.len(),
         });
-        self.wanted = false;
+        self.checkpoint_wanted = false;
         self.unused.rounds = 0;
         self.store.begin_checkpoint_of(part, trees, metas)
     }
 
-    /// The job has reached its end: the state it froze is durable.
+    /// Completes a checkpoint after its job has made the frozen state durable.
     pub fn finish_checkpoint(
         &mut self,
         done: &CheckpointDone,
@@ -279,61 +294,62 @@ impl Applier {
         self.root_tree.adopt(done);
         self.unsaved_bytes -= running.bytes;
         self.unsaved_entries -= running.entries;
-        self.unsaved_removals -= running.removals;
+        self.pending_background_steps -= running.background_steps;
         self.checkpoints += 1;
-        let durable = self.owed.drain(..running.owed).collect();
-        // What came in while it ran needs one of its own.
-        self.wanted |= !self.owed.is_empty();
+        let durable = self.pending_snapshots.drain(..running.pending_snapshots).collect();
+        // Snapshots installed during this checkpoint need another one.
+        self.checkpoint_wanted |= !self.pending_snapshots.is_empty();
         self.look_at_disk();
         self.defragment_if_worth_it();
         let mut held = Vec::new();
-        let mut told = running.left;
-        told.extend(self.groups.keys().chain(&self.unused.left));
-        for group in told {
+        let mut to_report = running.left;
+        to_report.extend(self.groups.keys().chain(&self.unused.left));
+        for group in to_report {
             match self.store.metas_of(group) {
                 (_, Some(older)) => {
                     held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
                 }
-                // It may be destroyed by now.
+                // The group may have been destroyed by now.
                 (Some(_), None) => held.push((group, LogIndex::ZERO)),
                 (None, None) => {}
             }
         }
-        self.root_saved = root_held(&held);
-        self.save_to_forget();
+        self.root_checkpointed = root_held(&held);
+        self.checkpoint_if_replica_left();
         Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
     }
 
-    /// A keyspace that has moved away is forgotten when neither checkpoint knows it here.
-    pub(super) fn save_to_forget(&mut self) {
+    /// Requests a checkpoint if a replica that has moved away is still in either checkpoint. It
+    /// counts as deleted only when it is in neither.
+    pub(super) fn checkpoint_if_replica_left(&mut self) {
         let mut left = self.root.catalogue.left_by(self.store.identity().node);
-        self.wanted |= left.any(|(_, at)| at > self.root_saved);
+        self.checkpoint_wanted |= left.any(|(_, at)| at > self.root_checkpointed);
     }
 
-    /// A checkpoint no longer owes anything to the group's fetched state.
-    pub(super) fn forget_owed(&mut self, group: GroupId) {
-        if let Some(at) = self.owed.iter().position(|(other, _)| *other == group) {
-            self.owed.remove(at);
+    /// Stops waiting for a checkpoint of the group's installed Raft snapshot, if there is one.
+    pub(super) fn forget_pending_snapshot(&mut self, group: GroupId) {
+        if let Some(at) = self.pending_snapshots.iter().position(|(other, _)| *other == group) {
+            self.pending_snapshots.remove(at);
             if let Some(running) = &mut self.running
-                && at < running.owed
+                && at < running.pending_snapshots
             {
-                running.owed -= 1;
+                running.pending_snapshots -= 1;
             }
         }
     }
 
-    /// Makes `node` the only member and the only voter of every group. What this returns, per
-    /// group the entry that its log must begin after, is to be written into the log after a
-    /// checkpoint; until then `GroupMeta::installed` says so to boot.
+    /// Makes `node` the only member, and the only voter of every group. Returns for each group the
+    /// entry after which its log must start. The caller writes these to the WAL after a checkpoint;
+    /// until then, startup finds them in `GroupMeta::installed`.
     pub fn stand_alone(
         &mut self,
         node: NodeId,
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
-        assert!(self.root.members.contains_key(&node), "a member stands alone");
-        assert!(self.unused.folded.is_empty(), "only a member that runs folds keyspaces");
+        assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
+        assert!(self.unused.folded.is_empty(), "a stopped member has no evicted keyspaces");
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
         let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
-        Arc::make_mut(&mut self.root).gather_on(&mut self.root_tree, node, has)?;
+        Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;
         self.follow_catalogue()?;
         self.unsaved_entries += 1;
         let alone = |(&group, state): (&GroupId, &mut Box<GroupState>)| {

@@ -1,45 +1,50 @@
-//! Giving the store file's free space back to the disk, in small steps between two apply jobs.
+//! Online defragmentation, which returns the store file's free space to the file system in small
+//! steps between apply jobs.
 //!
 //! ```text
-//! compacting   what compactions have already given up is removed first: it is what will be free
-//! settling     two checkpoints: what the first one frees may be used once the second is durable
-//! moving       the nodes in the file's tail are made dirty, a few pages at a time; checkpoints put
-//!              them on the lowest free pages and cut the empty tail off; then settle again
+//! compacting   finish the pending compactions first, because they free the space
+//! settling     run two checkpoints: pages freed by the first are reusable once the second is durable
+//! moving       mark the nodes in the file's tail dirty, a few pages at a time; checkpoints write
+//!              them to the lowest free pages and truncate the empty tail; then settle again
 //! ```
 //!
-//! It promises an end, however busy the writers are: so many rounds, in each of which every node is
-//! looked at once. It never stops anybody for longer than one step takes. A crash in the middle
-//! leaves a store like any other. What a reader still looks at stays where it is; the next time is
-//! soon enough for that.
+//! It always terminates, however heavy the writes are, because it runs a limited number of rounds
+//! and each visits every node once. It never blocks other work for longer than one step. A crash in
+//! the middle leaves an ordinary store. Pages that a reader still uses stay in place until the next
+//! defragmentation.
 //!
-//! A file that is far longer than what it holds is shortened by itself, in the same way.
+//! A file that is much larger than its contents is defragmented automatically.
 
 use super::apply::Applier;
 use crate::btree::Sizes;
 use crate::types::{GroupId, StorageError};
 use std::collections::BTreeMap;
 
-/// Pages moved in one step: a few milliseconds, even when they have to be read from the disk. With a
-/// small cache fewer, since they wait in it.
+/// Maximum pages moved in one step. This takes a few milliseconds even if they must be read from
+/// disk. A small cache lowers the number, because moved pages wait in the cache.
 const STEP_PAGES_MAX: u64 = 128;
-/// Where nobody has asked for it, a step is no longer than a few puts.
-const UNASKED_STEP_PAGES_MAX: u64 = 8;
-/// Rounds at most. The first one moves nearly all; another follows only while it pays.
+/// Maximum pages per step of an automatic defragmentation, so that a step takes no longer than a
+/// few puts.
+const AUTOMATIC_STEP_PAGES_MAX: u64 = 8;
+/// Maximum number of rounds. The first moves nearly everything, and another follows only if the
+/// last one gained enough.
 const ROUNDS_MAX: u32 = 4;
-/// A round pays when it has shortened the file by one part in so many, and a file is packed when
-/// no more than one part in so many of it is free.
-const WORTH: u64 = 16;
+/// A round gained enough if it shrank the file by more than 1/`GAIN_DIVISOR`. A file is fully packed if at
+/// most 1/`GAIN_DIVISOR` of it is free.
+const GAIN_DIVISOR: u64 = 16;
 
-/// What a defragmentation has come to.
+/// The result of a finished defragmentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Defragmented {
+    /// The store's sizes when the defragmentation began.
     pub before: Sizes,
+    /// The store's sizes when the defragmentation ended.
     pub after: Sizes,
-    /// Whether somebody had asked for it.
+    /// Whether a client requested the defragmentation, as opposed to an automatic one.
     pub asked: bool,
 }
 
-/// One that is under way.
+/// The state of the defragmentation in progress.
 #[derive(Debug)]
 pub(super) struct Defragmentation {
     asked: bool,
@@ -52,9 +57,9 @@ pub(super) struct Defragmentation {
 
 #[derive(Debug)]
 enum Phase {
-    /// Until each group has removed what it had given up when this began.
+    /// Waiting until each group is compacted up to its compaction revision at the start.
     Compacting(BTreeMap<GroupId, i64>),
-    /// Until so many checkpoints are finished.
+    /// Waiting until `Applier::checkpoints` reaches this count.
     Settling(u64),
     Moving {
         offset: u64,
@@ -64,8 +69,8 @@ enum Phase {
 }
 
 impl Applier {
-    /// Begins to defragment, or makes one that goes on by itself somebody's. `false` when that is
-    /// somebody's already.
+    /// Begins a requested defragmentation, replacing any automatic one. Returns false if a
+    /// requested one is already running.
     pub fn defragment(&mut self) -> bool {
         match &self.defragmentation {
             Some(running) if running.asked => return false,
@@ -74,6 +79,7 @@ impl Applier {
         true
     }
 
+    /// Returns whether a requested defragmentation is running.
     pub fn is_asked_to_defragment(&self) -> bool {
         self.defragmentation.as_ref().is_some_and(|running| running.asked)
     }
@@ -91,15 +97,16 @@ impl Applier {
         });
     }
 
-    /// Begins by itself when the file is a quarter longer than what it holds and some, and longer than
-    /// the last time has left it.
+    /// Begins an automatic defragmentation if `is_too_long` says so and checkpoints have enough
+    /// disk space.
     pub fn defragment_if_worth_it(&mut self) {
         if self.defragmentation.is_none() && self.is_too_long() && !self.is_held_back() {
             self.begin_defragmentation(false);
         }
     }
 
-    /// Whether the file is so much longer than what it holds.
+    /// Returns whether the file exceeds 1.25 times its contents by more than `slack_bytes`, and has
+    /// grown by a quarter since the last defragmentation.
     pub fn is_too_long(&self) -> bool {
         let sizes = self.store.sizes();
         let needed = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / 4);
@@ -108,12 +115,13 @@ impl Applier {
         wasted > self.policy.slack_bytes && grown
     }
 
-    /// Whether `defragment_step` has something to do now. It waits for checkpoints and compactions
-    /// in between, which the driver runs anyway.
+    /// Returns whether `defragment_step` has work now. Between steps it waits for checkpoints and
+    /// compactions, which the driver runs anyway.
     pub fn has_defragment_step(&self) -> bool {
         let Some(running) = &self.defragmentation else { return false };
         if self.is_held_back() {
-            // The step gives up, once compactions have had their chance to make room.
+            // The disk is full, so the next step gives up, but only after compactions have had a
+            // chance to free space.
             return self.compacting().next().is_none();
         }
         match &running.phase {
@@ -122,13 +130,13 @@ impl Applier {
                 state.is_none_or(|state| state.keyspace.compacted_revision() >= *target)
             }),
             Phase::Settling(until) => {
-                self.checkpoints >= *until || (self.running.is_none() && !self.wanted)
+                self.checkpoints >= *until || (self.running.is_none() && !self.checkpoint_wanted)
             }
-            Phase::Moving { .. } => self.running.is_none() && !self.wanted,
+            Phase::Moving { .. } => self.running.is_none() && !self.checkpoint_wanted,
         }
     }
 
-    /// One small step; what it has all come to with the last one.
+    /// Runs one small step of the defragmentation. The last step returns the result.
     pub fn defragment_step(&mut self) -> Result<Option<Defragmented>, StorageError> {
         if !self.has_defragment_step() {
             return Ok(None);
@@ -142,15 +150,15 @@ impl Applier {
         running.phase = match running.phase {
             Phase::Compacting(_) => self.settle(),
             Phase::Settling(until) if self.checkpoints < until => {
-                self.wanted = true;
+                self.checkpoint_wanted = true;
                 Phase::Settling(until)
             }
             Phase::Settling(_) => {
                 let sizes = self.store.sizes();
                 let free = sizes.file_bytes.saturating_sub(sizes.in_use_bytes);
                 let gained = running.round_bytes.saturating_sub(sizes.file_bytes);
-                let pays = running.rounds == 0 || gained > running.round_bytes / WORTH;
-                if free <= sizes.file_bytes / WORTH || !pays || running.rounds == ROUNDS_MAX {
+                let pays = running.rounds == 0 || gained > running.round_bytes / GAIN_DIVISOR;
+                if free <= sizes.file_bytes / GAIN_DIVISOR || !pays || running.rounds == ROUNDS_MAX {
                     self.store.pack(None);
                     self.packed_bytes = sizes.file_bytes;
                     let Defragmentation { before, asked, .. } = running;
@@ -158,13 +166,13 @@ impl Applier {
                 }
                 running.rounds += 1;
                 running.round_bytes = sizes.file_bytes;
-                // Some room for the paths to what is moved, which are written anew as well.
-                let offset = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / WORTH);
+                // Leave some space for the ancestors of the moved nodes, which are rewritten too.
+                let offset = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / GAIN_DIVISOR);
                 self.store.pack(Some(offset));
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
             }
             Phase::Moving { offset, group, from } => {
-                let pages_max = if running.asked { STEP_PAGES_MAX } else { UNASKED_STEP_PAGES_MAX };
+                let pages_max = if running.asked { STEP_PAGES_MAX } else { AUTOMATIC_STEP_PAGES_MAX };
                 self.move_tail(offset, group, from, pages_max)?
             }
         };
@@ -172,10 +180,10 @@ impl Applier {
         Ok(None)
     }
 
-    /// What is free by now can be used, and cut off, when two checkpoints that begin after this are
-    /// durable.
+    /// Enters the settling phase. Pages that are free now can be reused or truncated once two
+    /// checkpoints that begin after this call are durable.
     fn settle(&mut self) -> Phase {
-        self.wanted = true;
+        self.checkpoint_wanted = true;
         Phase::Settling(self.checkpoints + 2 + u64::from(self.running.is_some()))
     }
 
@@ -195,7 +203,8 @@ impl Applier {
         }
         let next = match self.groups.range_mut(group..).next() {
             Some((&found, state)) => {
-                // The group that was at its turn may have been destroyed meanwhile.
+                // The group being moved may have been destroyed. If so, start at the beginning of
+                // the next.
                 let from = if found == group { from } else { (0, Vec::new()) };
                 let from = state.keyspace.relocate(offset, from, step_pages)?;
                 from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
@@ -203,11 +212,11 @@ impl Applier {
             // The membership's tree comes last.
             None => {
                 self.root_tree.relocate(offset, b"", usize::MAX)?;
-                self.count_upkeep(1, dirty, |by| &mut by.defragmentation);
+                self.count_background_step(1, dirty, |by| &mut by.defragmentation);
                 return Ok(self.settle());
             }
         };
-        self.count_upkeep(1, dirty, |by| &mut by.defragmentation);
+        self.count_background_step(1, dirty, |by| &mut by.defragmentation);
         let (group, from) = next;
         Ok(Phase::Moving { offset, group, from })
     }

@@ -1,7 +1,8 @@
-//! Something for each group, of which only what is in use takes its full size.
+//! A per-group map that keeps the values of idle groups in a compact form.
 //!
-//! What a group at rest knows can be said in a few numbers: it is *folded* into them. Whoever asks for it gets it
-//! unfolded and cannot tell; it stays so until the next `fold`. Groups are always gone through in ascending order.
+//! A quiesced group's state fits in a few numbers, so its value is evicted (*folded*) to just
+//! those. Accessing the value transparently loads (*unfolds*) it, and it stays loaded until the
+//! next `fold`. Iteration is always in ascending order of group ID.
 
 use crate::types::GroupId;
 use crate::types::map::Map;
@@ -10,13 +11,15 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::ops::Index;
 
-/// What can be folded.
+/// A value that can be rebuilt from a compact form.
 pub trait Unfold {
+    /// The compact form that is kept while the value is evicted.
     type Folded: Debug;
+    /// Rebuilds the full value from its compact form.
     fn unfold(group: GroupId, folded: &Self::Folded) -> Self;
 }
 
-/// At least one of the two; `whole` is the newer.
+/// One group's value. At least one of the fields is set, and if both are, `whole` is the newer.
 #[derive(Debug)]
 struct Entry<T: Unfold> {
     whole: OnceCell<Box<T>>,
@@ -26,7 +29,7 @@ struct Entry<T: Unfold> {
 impl<T: Unfold> Entry<T> {
     #[cold]
     fn unfolded(&self, group: GroupId) -> T {
-        T::unfold(group, self.folded.as_ref().expect("what is not whole is folded"))
+        T::unfold(group, self.folded.as_ref().expect("a value is loaded or evicted"))
     }
 
     fn whole(&self, group: GroupId, unfolded: &RefCell<BTreeSet<GroupId>>) -> &T {
@@ -37,7 +40,7 @@ impl<T: Unfold> Entry<T> {
     }
 }
 
-/// See the module's documentation.
+/// A map from groups to values, which evicts values to a compact form and loads them on access.
 #[derive(Debug)]
 pub struct Folding<T: Unfold> {
     entries: Map<GroupId, Entry<T>>,
@@ -52,6 +55,7 @@ impl<T: Unfold> Default for Folding<T> {
 }
 
 impl<T: Unfold> Folding<T> {
+    /// Inserts a loaded value. Panics if the group is already present.
     pub fn insert(&mut self, group: GroupId, value: T) {
         let Err(at) = self.ascending.binary_search(&group) else {
             panic!("group {group} was added twice")
@@ -61,6 +65,7 @@ impl<T: Unfold> Folding<T> {
         self.entries.insert(group, Entry { whole: Box::new(value).into(), folded: None });
     }
 
+    /// Removes the group and returns its full value.
     pub fn remove(&mut self, group: &GroupId) -> Option<T> {
         let mut entry = self.entries.remove(group)?;
         self.ascending.retain(|other| other != group);
@@ -68,25 +73,30 @@ impl<T: Unfold> Folding<T> {
         Some(entry.whole.take().map_or_else(|| entry.unfolded(*group), |whole| *whole))
     }
 
+    /// Returns whether the group is present, without loading its value.
     pub fn contains_key(&self, group: &GroupId) -> bool {
         self.entries.contains_key(group)
     }
 
+    /// Returns all groups in ascending order, including evicted ones.
     pub fn keys(&self) -> std::slice::Iter<'_, GroupId> {
         self.ascending.iter()
     }
 
+    /// Returns the group's value, loading it if it is evicted.
     pub fn get(&self, group: &GroupId) -> Option<&T> {
         Some(self.entries.get(group)?.whole(*group, &self.unfolded))
     }
 
+    /// Returns the group's value mutably, loading it if it is evicted.
     pub fn get_mut(&mut self, group: &GroupId) -> Option<&mut T> {
         let entry = self.entries.get_mut(group)?;
         entry.whole(*group, &self.unfolded);
         entry.whole.get_mut().map(Box::as_mut)
     }
 
-    /// For whoever looks at many: what is folded stays so.
+    /// Calls `look` on the group's value, but leaves an evicted value evicted. Use it to scan many
+    /// groups.
     pub fn peek<R>(&self, group: GroupId, look: impl FnOnce(&T) -> R) -> Option<R> {
         let entry = self.entries.get(&group)?;
         Some(match entry.whole.get() {
@@ -95,16 +105,16 @@ impl<T: Unfold> Folding<T> {
         })
     }
 
-    /// Those that are not folded, among them all that have anything under way.
+    /// Returns the loaded values, which include all groups with work in progress.
     pub fn unfolded(&self) -> impl Iterator<Item = (&GroupId, &T)> {
         self.keys().filter_map(|group| Some((group, &**self.entries[group].whole.get()?)))
     }
 
-    /// Folds those of which `fold` makes something. It is not asked about those that are folded already.
+    /// Calls `fold` on each loaded value, and evicts those for which it returns a compact form.
     pub fn fold(&mut self, mut fold: impl FnMut(GroupId, &T) -> Option<T::Folded>) {
         self.unfolded.get_mut().retain(|group| {
-            let entry = self.entries.get_mut(group).expect("who is removed is forgotten");
-            entry.folded = fold(*group, entry.whole.get().expect("it is unfolded")).map(Box::new);
+            let entry = self.entries.get_mut(group).expect("every loaded group has an entry");
+            entry.folded = fold(*group, entry.whole.get().expect("the value is loaded")).map(Box::new);
             if entry.folded.is_some() {
                 entry.whole.take();
             }

@@ -1,19 +1,20 @@
-//! All replicas of one node, stepped as one: effects of every group gather into one turn, and
-//! everything that must be durable into one WAL batch.
+//! All Raft replicas of one node, driven together. The effects of all groups are collected in one
+//! `Turn`, and everything that must be durable in one WAL batch.
 //!
-//! The rules the host keeps, so that no replica has to know of the others or of the disk:
-//! - One batch is in flight. While it is, the next one forms; nothing waits for a timer.
-//! - A message that promises something durable leaves only when the batch that holds it is
-//!   persisted. A message to this node itself takes the same way and is then stepped.
-//! - A change of `commit` alone promises nothing: it waits for the next batch with a reason.
-//! - Committed entries are yielded for applying only once they are durable **here**. So a
-//!   checkpoint can never cover an index that this node's own WAL might still lose.
-//! - A change of configuration is yielded only once it is durable here that it is committed. Who
-//!   has applied one may be the reason why a removed member has ended; if it then forgot with the
-//!   power that the change is committed, it would ask the old configuration's quorum for ever.
+//! The host enforces these rules, so that a replica need not know about other replicas or the disk:
+//! - One batch is in flight at a time, while the next one forms. Nothing waits for a timer.
+//! - A message that depends on durable state is sent only once the batch with that state is
+//!   persisted. A message to this node itself waits in the same way, and is then stepped.
+//! - A change of `commit` alone need not be durable, so it waits for the next batch that is needed
+//!   anyway.
+//! - Committed entries are handed out for applying only once they are durable **on this node**. A
+//!   checkpoint therefore never covers an entry that the local WAL might still lose.
+//! - A configuration change is handed out only once a commit index that covers it is durable on
+//!   this node. Applying it may cause a removed member to shut down. If this node then lost the
+//!   commit index in a power failure, it would wait forever for a quorum of the old configuration.
 //! - A message never creates a replica.
-//! - A turn looks at the groups to which something has happened, however many there are.
-//! - A group that rests gets no ticks, and is woken before it is given any work.
+//! - An iteration visits only the groups that had input, however many groups there are.
+//! - A quiesced group gets no ticks, and is woken before it is given any work.
 
 use super::folding::{Folding, Unfold};
 use super::silence::Silence;
@@ -28,39 +29,43 @@ use crate::wal::{Batch, Record};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Ticks after which a batch that holds nothing urgent (commit hints, trims) is written anyway.
+/// Ticks after which a batch is written even if it holds nothing urgent, only commit indexes or
+/// trims.
 const LAZY_TICKS: u32 = 10;
 
-/// How much of a log stays below what the store holds.
+/// How much of a Raft log to keep after its entries are checkpointed.
 #[derive(Clone, Copy, Debug)]
 pub struct TrimPolicy {
     /// Entries kept below the applied index for slow followers.
     pub keep_entries: u64,
-    /// Entry bytes kept at most, even when that keeps fewer entries.
+    /// Maximum entry bytes to keep, even if that is fewer than `keep_entries`.
     pub keep_bytes: u64,
-    /// A trim of fewer entries than this is not worth a record.
+    /// Minimum number of entries to trim at once. A smaller trim is not worth a WAL record.
     pub step_entries: u64,
 }
 
 #[derive(Debug)]
 struct Slot {
     replica: Replica,
-    /// Committed entries not yet yielded, in log order, because they are not durable here.
+    /// Committed entries, in log order, that are not yet handed out for applying because they are
+    /// not yet durable on this node.
     waiting: VecDeque<Entry>,
-    /// Every entry up to here is in the WAL and synced. Falls when the suffix is replaced.
+    /// All entries up to this index are synced in the WAL. It decreases when the log's suffix is
+    /// replaced.
     durable: LogIndex,
-    /// The disk knows that every entry up to here is committed.
+    /// The commit index that is durable in the WAL.
     durable_commit: LogIndex,
-    /// The lowest point the log was cut back to since the batch in flight was sealed.
+    /// The lowest index that the log was truncated to since the batch in flight was sealed.
     cut: Option<LogIndex>,
-    /// Whether the forming batch holds something of this group that messages must wait for.
+    /// Whether the forming batch has records of this group that its messages must wait for.
     forming: bool,
-    /// The same of the batch in flight.
+    /// Whether the batch in flight has records of this group that its messages must wait for.
     in_flight: bool,
-    /// Where in the forming batch the group's hard state and its newest append are.
+    /// Positions of the group's hard state and latest append among the forming batch's records.
     hard_at: Option<usize>,
     append_at: Option<usize>,
-    /// The hard state last given to the WAL, to tell a commit hint from a vote.
+    /// The hard state last sent to the WAL, used to distinguish a new term or vote from a new
+    /// commit index.
     hard: HardState,
     sizes: LogSizes,
 }
@@ -87,26 +92,26 @@ impl Unfold for Slot {
 #[derive(Debug, Default)]
 struct Forming {
     records: Vec<Record>,
-    /// Something in it is waited for.
+    /// Whether anything is waiting for this batch, so that it must be written as soon as possible.
     urgent: bool,
     held: Vec<Message>,
-    /// Whose slots know that something of theirs is in it.
-    parts: BTreeMap<GroupId, Part>,
+    /// The groups whose slots must be updated when this batch is sealed and persisted.
+    parts: BTreeMap<GroupId, GroupPart>,
 }
 
-/// What a batch makes durable of one group.
+/// What one batch makes durable for one group.
 #[derive(Clone, Copy, Debug, Default)]
-struct Part {
-    end: Option<End>,
+struct GroupPart {
+    end: Option<LogEnd>,
     commit: LogIndex,
 }
 
 /// The last entry of a group's log as of a batch.
 #[derive(Clone, Copy, Debug)]
-struct End {
+struct LogEnd {
     term: Term,
     index: LogIndex,
-    /// Whether the batch holds that entry, rather than only the log's new start.
+    /// Whether the batch appends that entry, as opposed to restarting the log after it.
     appended: bool,
 }
 
@@ -114,35 +119,38 @@ struct End {
 struct InFlight {
     id: BatchId,
     held: Vec<Message>,
-    parts: BTreeMap<GroupId, Part>,
+    parts: BTreeMap<GroupId, GroupPart>,
 }
 
-/// See the module's documentation.
+/// Drives all Raft replicas of one node, and batches their WAL writes. The module documentation
+/// lists its rules.
 #[derive(Debug)]
 pub struct Host {
     node: NodeId,
     slots: Folding<Slot>,
-    /// The groups that do not rest, and for how many ticks each has had no work.
+    /// The groups that are not quiesced, each with the number of ticks since it last had work.
     awake: Map<GroupId, u32>,
+    /// How long each peer has been silent.
     pub silence: Silence,
     effects: Effects,
     forming: Forming,
     in_flight: Option<InFlight>,
     last_batch: BatchId,
-    /// The newest batch that drops a log, until it is persisted.
+    /// The latest batch that drops a group's log, until that batch is persisted.
     dropping: Option<BatchId>,
-    /// Groups to which something has happened since somebody asked.
+    /// The groups that were stepped since the last `take_stepped`.
     stepped: BTreeMap<GroupId, Stepped>,
-    /// Groups with entries that wait to be applied.
+    /// The groups with committed entries that are not yet handed out for applying.
     waiting: BTreeSet<GroupId>,
     lazy_ticks: u32,
     turn: Turn,
     policy: TrimPolicy,
-    /// Messages that were given out so far.
+    /// Number of messages handed out so far.
     messages_out: u64,
 }
 
 impl Host {
+    /// Creates a host without replicas. A peer counts as absent after `election_ticks` of silence.
     pub fn new(node: NodeId, policy: TrimPolicy, election_ticks: u32) -> Host {
         Host {
             node,
@@ -163,7 +171,7 @@ impl Host {
         }
     }
 
-    /// Adds this node's replica of a group, as its log and its state machine were found.
+    /// Adds this node's replica of an existing group, from its recovered log and state machine.
     pub fn add(&mut self, config: Config, boot: crate::raft::Boot) {
         let group = config.group;
         let mut sizes = LogSizes::default();
@@ -176,12 +184,12 @@ impl Host {
         self.slots.insert(group, slot);
     }
 
-    /// Adds a replica that has just been created: the log has nothing of it yet. Whatever it
-    /// promises leaves behind the batch that makes its start durable.
+    /// Adds a newly created replica, of which the WAL has no records yet. Its messages that depend
+    /// on durable state wait for the batch that records its initial state.
     pub fn create(&mut self, config: Config, boot: crate::raft::Boot) {
         let (group, hard, (index, term)) = (config.group, boot.hard, boot.start);
         self.add(config, boot);
-        let slot = self.slots.get_mut(&group).expect("it was added a moment ago");
+        let slot = self.slots.get_mut(&group).expect("the group was just added");
         slot.forming = true;
         slot.hard_at = Some(self.forming.records.len());
         self.forming.parts.entry(group).or_default();
@@ -190,8 +198,8 @@ impl Host {
         self.forming.urgent = true;
     }
 
-    /// Ends a replica: nothing of it is stepped, sent or applied any more. Its log stays until
-    /// `drop_log`.
+    /// Removes a replica, and discards its pending messages and apply jobs. Its log stays in the
+    /// WAL until `drop_log`.
     pub fn remove(&mut self, group: GroupId) {
         if self.slots.remove(&group).is_none() {
             return;
@@ -207,64 +215,73 @@ impl Host {
         }
     }
 
-    /// The log of a group that is in no checkpoint any more.
+    /// Drops the log of a removed group from the WAL. The group must no longer be in any
+    /// checkpoint.
     pub fn drop_log(&mut self, group: GroupId) {
-        assert!(!self.slots.contains_key(&group), "group {group} lives");
+        assert!(!self.slots.contains_key(&group), "group {group} still has a replica");
         self.forming.records.push(Record::DropGroup { group });
         self.forming.urgent = true;
         self.dropping = Some(BatchId(self.last_batch.0 + 1));
     }
 
-    /// Whether a crash could bring back a log that was dropped.
+    /// Returns whether a `drop_log` is not yet durable, so that a crash could bring the log back.
     pub fn is_dropping(&self) -> bool {
         self.dropping.is_some()
     }
 
+    /// Returns all groups with a replica on this node, in ascending order.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.slots.keys().copied()
     }
 
+    /// Returns this node's replica of the group, loading it if it is evicted.
     pub fn replica(&self, group: GroupId) -> Option<&Replica> {
         self.slots.get(&group).map(|slot| &slot.replica)
     }
 
+    /// Returns the number of messages handed out so far.
     #[cfg(any(test, feature = "inside"))]
     pub fn messages_out(&self) -> u64 {
         self.messages_out
     }
 
-    /// The groups that do not rest, ascending.
+    /// Returns the groups that are not quiesced, in ascending order.
     pub fn awake(&self) -> Vec<GroupId> {
         let mut awake: Vec<GroupId> = self.awake.keys().copied().collect();
         awake.sort_unstable();
         awake
     }
+    /// Returns the number of groups that are not quiesced.
     pub fn awake_count(&self) -> usize {
         self.awake.len()
     }
+    /// Returns whether the group has a replica on this node and is not quiesced.
     pub fn is_awake(&self, group: GroupId) -> bool {
         self.awake.contains_key(&group)
     }
-    /// For how long a group that is awake has had nothing to do but heartbeats.
+    /// Returns for how many ticks a group has had no work except heartbeats. The group must be
+    /// awake.
     pub fn idle_ticks(&self, group: GroupId) -> u32 {
         self.awake[&group]
     }
 
-    /// Whether nothing of the group is on its way to the disk, to the state, or to a peer that is present.
+    /// Returns whether the group has nothing left to persist, to apply, or to send to a peer that
+    /// is present.
     pub fn is_quiet(&self, group: GroupId) -> bool {
         let slot = &self.slots[&group];
         !slot.forming && !slot.in_flight && slot.replica.is_quiet(|id| self.silence.is_present(id))
     }
 
-    /// Stops the ticks of a quiet group.
+    /// Quiesces a group, which stops its ticks. Panics unless `is_quiet` is true.
     pub fn rest(&mut self, group: GroupId) {
-        assert!(self.is_quiet(group), "group {group} rests with work under way");
+        assert!(self.is_quiet(group), "group {group} quiesces with work in progress");
         self.step(group, Input::Rest);
         self.slot(group).waiting.shrink_to_fit();
         self.awake.remove(&group);
     }
 
-    /// Folds the replicas that rest, once the disk has all of them. They have `config` in common, save their seeds.
+    /// Evicts the quiesced replicas whose logs and commit indexes are fully durable. They all share
+    /// `config`, except for their seeds.
     pub fn fold(&mut self, config: Config) {
         let (config, mut voters) = (Arc::new(config), Arc::default());
         self.awake.shrink_to(2 * self.awake.len());
@@ -281,7 +298,8 @@ impl Host {
         });
     }
 
-    /// The group has work, if this node has a replica of it.
+    /// Wakes the group if it is quiesced, and resets its idle time. Does nothing without a local
+    /// replica.
     pub fn wake(&mut self, group: GroupId) {
         let Some(slot) = self.slots.get(&group) else { return };
         if self.awake.insert(group, 0).is_none() {
@@ -290,14 +308,14 @@ impl Host {
         }
     }
 
-    /// One tick of a group that is awake.
+    /// Ticks one group, which must be awake.
     pub fn tick_group(&mut self, group: GroupId) {
-        let idle_ticks = self.awake.get_mut(&group).expect("who rests gets no ticks");
+        let idle_ticks = self.awake.get_mut(&group).expect("a quiesced group gets no ticks");
         *idle_ticks = idle_ticks.saturating_add(1);
         self.step(group, Input::Tick);
     }
 
-    /// One tick of the log, which all groups share.
+    /// Ticks the timer that flushes non-urgent WAL records, which all groups share.
     pub fn tick(&mut self) {
         if !self.forming.records.is_empty() && !self.forming.urgent {
             self.lazy_ticks += 1;
@@ -305,7 +323,7 @@ impl Host {
         }
     }
 
-    /// A message from another node. The caller has checked who sent it.
+    /// Steps a message from another node. The caller must have verified the sender.
     pub fn receive(&mut self, message: Message) {
         if message.to == self.node && message.from != self.node {
             self.step(message.group, Input::Message(message));
@@ -330,18 +348,20 @@ impl Host {
         self.effects = effects;
     }
 
-    /// Groups that have been stepped since this was last asked, save by ticks and messages that change nothing.
+    /// Takes the groups that were stepped since the last call, except by ticks and messages that at
+    /// most sent other messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
         std::mem::take(&mut self.stepped)
     }
 
-    /// The batch is on disk: written and synced. Batches are reported in order.
+    /// Reports that a batch is written and synced, and releases the messages that waited for it.
+    /// Batches must be reported in order.
     pub fn persisted(&mut self, id: BatchId) {
         let batch = self.in_flight.take().expect("a batch is reported persisted once");
         assert_eq!(batch.id, id, "batches are persisted in the order they were yielded");
         self.dropping.take_if(|dropping| *dropping == id);
         for (group, part) in batch.parts {
-            let slot = self.slots.get_mut(&group).expect("who ends is forgotten here as well");
+            let slot = self.slots.get_mut(&group).expect("a removed group is in no batch");
             slot.durable_commit = slot.durable_commit.max(part.commit);
             slot.in_flight = false;
             let cut = slot.cut.take();
@@ -349,7 +369,7 @@ impl Host {
                 let kept = cut.map_or(end.index, |cut| cut.min(end.index));
                 slot.durable = slot.durable.max(kept);
             }
-            if let Some(End { term, index, appended: true }) = part.end {
+            if let Some(LogEnd { term, index, appended: true }) = part.end {
                 self.step(group, Input::Persisted { term, index });
             }
         }
@@ -358,8 +378,8 @@ impl Host {
         }
     }
 
-    /// Entries up to `index` have been applied; `confs` are the verdicts on the configuration
-    /// changes among them.
+    /// Reports that the entries up to `index` are applied. `confs` has the outcome of each
+    /// configuration change among them.
     pub fn applied(
         &mut self,
         group: GroupId,
@@ -369,15 +389,16 @@ impl Host {
         for (index, change) in confs {
             self.step(group, Input::ConfApplied { index, change });
         }
-        // A state that was installed meanwhile has overtaken entries that were on their way.
+        // A Raft snapshot installed in the meantime may already be past these entries.
         let behind = self.replica(group).is_some_and(|replica| replica.applied() < index);
         if behind {
             self.step(group, Input::Applied { index });
         }
     }
 
-    /// Frees the log up to `held`, what both valid checkpoints of the store hold, save what the
-    /// policy keeps for slow followers.
+    /// Trims the group's log up to `held`, the index that both checkpoints contain, except for what
+    /// the policy keeps for slow followers. With `is_short` (low disk space), nothing extra is
+    /// kept.
     pub fn trim(&mut self, group: GroupId, held: LogIndex, is_short: bool) {
         let policy = match is_short {
             true => TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 },
@@ -395,18 +416,19 @@ impl Host {
         }
     }
 
-    /// Everything that can happen next save the batch: a caller that answers some of it with new
-    /// inputs at once gets what they lead to into the same batch.
+    /// Takes all pending output except the WAL batch. If the caller responds with new inputs before
+    /// calling `seal`, their records go into the same batch.
     pub fn drain(&mut self) -> Option<Turn> {
         let (turn, slots) = (&mut self.turn, &mut self.slots);
         self.waiting.retain(|&group| {
-            let slot = slots.get_mut(&group).expect("who ends waits for nothing");
+            let slot = slots.get_mut(&group).expect("a removed group has no waiting entries");
             let mut ready = slot.waiting.partition_point(|entry| entry.index <= slot.durable);
             let unsure = |entry: &Entry| {
                 entry.kind == EntryKind::ConfChange && entry.index > slot.durable_commit
             };
             if let Some(at) = slot.waiting.iter().take(ready).position(unsure) {
-                // What says so is in the forming batch, or in the one in flight.
+                // The commit index that covers this change is in the forming batch or the one in
+                // flight.
                 self.forming.urgent |= !self.forming.records.is_empty();
                 ready = at;
             }
@@ -420,7 +442,7 @@ impl Host {
         (!turn.is_empty()).then(|| std::mem::take(turn))
     }
 
-    /// Closes the forming batch, if something in it is waited for and none is in flight.
+    /// Seals and returns the forming batch, if it is urgent and no other batch is in flight.
     pub fn seal(&mut self) -> Option<WalBatch> {
         self.check();
         if self.in_flight.is_some() || !self.forming.urgent {
@@ -430,7 +452,7 @@ impl Host {
         self.lazy_ticks = 0;
         self.last_batch = BatchId(self.last_batch.0 + 1);
         for group in forming.parts.keys() {
-            let slot = self.slots.get_mut(group).expect("who ends is forgotten here as well");
+            let slot = self.slots.get_mut(group).expect("a removed group is in no batch");
             slot.in_flight = slot.forming;
             slot.forming = false;
             slot.cut = None;
@@ -443,8 +465,8 @@ impl Host {
         Some(WalBatch { id, batch: Batch { records } })
     }
 
-    /// What holds at the end of every turn. Only tests and the simulator look at groups to which nothing
-    /// has happened.
+    /// Checks the invariants that hold at the end of every iteration. Only debug builds, such as
+    /// tests and the simulator, also check the groups that had no input.
     fn check(&self) {
         let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
             true => &mut self.slots.unfolded().map(|(group, _)| group),
@@ -507,7 +529,8 @@ impl Host {
                 self.turn.installs_wanted.push(InstallWanted { group, from, meta });
             }
             Effect::SoftState { leader, role, term } => {
-                // Even what is no work may bring a newer term.
+                // Even an input that does not count as work may bring a newer term, so wake the
+                // group.
                 self.awake.insert(group, 0);
                 self.turn.soft.push(SoftState { group, leader, role, term });
             }
@@ -524,15 +547,15 @@ impl Host {
         let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
         let before = slot.hard;
         assert!(hard.term >= before.term, "group {group}: the term falls");
-        let promises = (hard.term, hard.vote) != (before.term, before.vote);
+        let must_be_durable = (hard.term, hard.vote) != (before.term, before.vote);
         slot.hard = hard;
         self.forming.parts.entry(group).or_default().commit = hard.commit;
-        if promises {
+        if must_be_durable {
             slot.forming = true;
             self.forming.urgent = true;
         }
         match slot.hard_at {
-            // A batch is all or nothing, so only the newest hard state in it matters.
+            // A batch is atomic, so only its latest hard state matters.
             Some(at) => self.forming.records[at] = Record::HardState { group, hard },
             None => {
                 slot.hard_at = Some(self.forming.records.len());
@@ -545,7 +568,7 @@ impl Host {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
         };
-        let end = End { term: last.term, index: last.index, appended: true };
+        let end = LogEnd { term: last.term, index: last.index, appended: true };
         let first = first.index;
         let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
         slot.cut_back(first.prev());
@@ -574,7 +597,7 @@ impl Host {
         slot.append_at = None;
         slot.forming = true;
         self.forming.urgent = true;
-        let end = End { term, index, appended: false };
+        let end = LogEnd { term, index, appended: false };
         self.forming.parts.entry(group).or_default().end = Some(end);
         self.forming.records.push(Record::LogStart { group, index, term });
     }
@@ -596,10 +619,11 @@ impl Host {
         }
     }
 
-    /// Nothing keeps the message any more.
+    /// Sends a message that no longer has to wait for the WAL.
     fn release(&mut self, message: Message) {
         if message.to == self.node {
-            // Depth is bounded: a replica answers its own vote at most once per term.
+            // The recursion is bounded, because a replica answers its own vote at most once per
+            // term.
             let group = message.group;
             self.step(group, Input::Message(message));
         } else {
@@ -608,7 +632,7 @@ impl Host {
     }
 }
 
-/// Whether an input keeps a group awake. The answers to its last heartbeats do not.
+/// Returns whether an input wakes a group and keeps it awake. Heartbeat replies do not.
 fn is_work(input: &Input) -> bool {
     match input {
         Input::Tick | Input::Rest | Input::Wake { .. } => false,
@@ -619,7 +643,7 @@ fn is_work(input: &Input) -> bool {
 }
 
 impl Slot {
-    /// Of a replica whose whole log is on the disk, and `hard` with it.
+    /// Creates the slot of a replica whose whole log and `hard` state are durable.
     fn new(hard: HardState, replica: Replica, sizes: LogSizes) -> Slot {
         Slot {
             durable: replica.last(),
@@ -640,7 +664,8 @@ impl Slot {
         Stepped { commit: self.replica.commit(), leads_alone: self.replica.leads_alone() }
     }
 
-    /// The log was cut back to `index`: what lies after is not durable until written again.
+    /// Records that the log was truncated after `index`. Later entries are not durable until they
+    /// are written again.
     fn cut_back(&mut self, index: LogIndex) {
         self.durable = self.durable.min(index);
         self.cut = Some(self.cut.map_or(index, |cut| cut.min(index)));

@@ -1,5 +1,5 @@
-//! What a checkpoint says of each group besides its trees: up to which entry it has everything,
-//! and where the log it belongs to must start at the latest.
+//! The metadata that a checkpoint stores for each group besides its trees: the applied index, and
+//! the latest point at which the group's log may start.
 
 use super::catalogue::Listed;
 use super::turn::{BOOT_INDEX, BOOT_TERM};
@@ -12,24 +12,25 @@ use std::path::Path;
 
 const FORMAT: u64 = 1;
 
-/// The opaque group meta of the store.
+/// A group's metadata in a checkpoint. The store treats it as opaque bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupMeta {
-    /// The newest entry whose effects the trees hold.
+    /// Index of the last entry applied to the trees.
     pub applied: LogIndex,
-    /// The term of that entry.
+    /// Term of the entry at `applied`.
     pub term: Term,
+    /// The group's configuration at `applied`.
     pub conf: ConfState,
-    /// Where the state came from other than by this node's own log: the newest raft snapshot it
-    /// installed, or the cluster's birth. When `applied` is still this point and the log does not
-    /// reach it, the log's start was not yet written when the node stopped: it is made up for at
-    /// boot. In any other case a log that ends before `applied` has lost something.
+    /// The latest state that did not come from this node's own log: an installed Raft snapshot, or
+    /// the group's initial state. If `applied` is still at this point and the log does not reach
+    /// it, the node stopped before writing the log's new start, and startup writes it. In any other
+    /// case, a log that ends before `applied` has lost entries.
     pub installed: (LogIndex, Term),
 }
 
 impl GroupMeta {
-    /// The state of a group that `node` has just heard of from the catalogue. A voter of its birth
-    /// begins at the point where every such voter begins; anybody else has nothing yet.
+    /// Returns the metadata of a group that `node` has just found in the catalogue. An initial
+    /// voter starts at `BOOT_INDEX`, and any other member starts empty.
     pub fn born(listed: &Listed, node: NodeId) -> GroupMeta {
         if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();
@@ -39,16 +40,17 @@ impl GroupMeta {
         GroupMeta { applied: birth.0, term: birth.1, conf, installed: birth }
     }
 
-    /// Whether the replica still waits for its first state.
+    /// Returns whether the replica is still waiting for its first Raft snapshot.
     pub fn is_empty(&self) -> bool {
         self.applied == LogIndex::ZERO
     }
 
-    /// Whether the trees hold nothing but what the birth or a fetched state has put there.
+    /// Returns whether no entry has been applied since the initial state or the last Raft snapshot.
     pub fn is_as_installed(&self) -> bool {
         self.installed == (self.applied, self.term)
     }
 
+    /// Encodes the metadata for a checkpoint.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         put_varint(&mut out, FORMAT);
@@ -57,11 +59,11 @@ impl GroupMeta {
         put_varint(&mut out, self.installed.0.0);
         put_varint(&mut out, self.installed.1.0);
         encode_conf_state(&self.conf, &mut out);
-        // No larger than it has to be: the store keeps it.
+        // Copy to drop the spare capacity, because the store keeps these bytes in memory.
         Bytes::copy_from_slice(&out)
     }
 
-    /// `path` is the store's file, for the error.
+    /// Decodes what `encode` wrote. `path` is the store file, and is used only in errors.
     pub fn decode(bytes: &Bytes, path: &Path) -> Result<GroupMeta, StorageError> {
         let mut reader = Reader::new(bytes);
         let mut parse = || {

@@ -1,24 +1,28 @@
-//! Many groups on one node, still synchronous.
+//! Runs many Raft groups on one node, as synchronous state machines.
 //!
 //! ```text
 //!   inputs of all groups ──► Host ──► `drain`: messages, apply jobs, reads, ...; `seal`: one WAL batch
 //!                                        │
 //!          apply jobs ──► Applier (store, keyspaces, membership) ──► AppliedBatch
 //!                            │                     ▲
-//!                       checkpoints           fetched state
+//!                       checkpoints           Raft snapshot
 //!                            ▼                     │
-//!                          store   SnapshotServer ─┴─ Installer   (state for another node)
+//!                          store   SnapshotServer ─┴─ Installer   (snapshots between nodes)
 //! ```
 //!
-//! Four owners that share nothing but values: `Host` (in the core's thread), `Applier` (its own),
-//! `CheckpointJob` steps (a third), `SnapshotServer`/`Installer` (bulk). The simulator runs each
-//! of them as events of its own.
+//! There are four components, which communicate only by passing values: `Host` on the core's
+//! thread, `Applier` on the apply worker, and on the store worker both `CheckpointJob` and the
+//! snapshot transfer (`SnapshotServer`, `Installer`). The simulator runs each of them as separate
+//! events.
 //!
-//! Invariants: a promise leaves after its batch is durable (`host`); an entry is applied once, in
-//! order, after it is durable here (`host`, `apply`); a checkpoint says up to which entry it has
-//! everything (`meta`), and the log is freed only after the older of the two valid ones.
+//! Invariants:
+//! - A message that depends on durable state is sent only after its WAL batch is synced (`host`).
+//! - Each entry is applied once, in order, and only after it is durable on this node (`host`,
+//!   `apply`).
+//! - A checkpoint records each group's applied index (`meta`), and logs are trimmed only up to the
+//!   older of the two valid checkpoints.
 //!
-//! Read first: `turn` (what a turn yields), `host`, `apply`, then `snapshots`.
+//! Start with `turn` (the host's output), `host` and `apply`, and then read `snapshots`.
 
 pub mod apply;
 pub mod catalogue;

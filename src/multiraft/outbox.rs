@@ -1,26 +1,30 @@
-//! Outgoing messages, gathered per peer: all a turn has for one node is one frame, so that the
-//! heartbeats of many groups ride together.
+//! Batches outgoing messages per peer. The Raft messages of one iteration for one node go into one
+//! frame, so that the heartbeats of many groups are sent together.
 
 use super::wire::NodeMessage;
 use crate::types::limits::{FRAME_BYTES_MAX, QUEUE_ROOM_KEPT};
 use crate::types::{Message, MessageBody, NodeId};
 use std::collections::BTreeMap;
 
-/// Where a frame is cut: far enough below the bound that the largest message still fits.
+/// Size at which a new frame is started. It is far enough below the frame limit that the largest
+/// message still fits.
 const FRAME_BYTES_GOAL: usize = FRAME_BYTES_MAX / 4;
 const MESSAGE_OVERHEAD: usize = 64;
-/// Peers come and go.
+/// Maximum number of per-peer lists kept for reuse, so that lists of removed peers do not
+/// accumulate.
 const LISTS_KEPT_MAX: usize = 32;
 
+/// The outgoing messages of one iteration of the core, grouped by peer.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// Each peer's frames, and the bytes of the newest one if it holds raft's messages. The lists stay from
-    /// turn to turn.
+    /// Each peer's frames, and the size of its latest Raft frame. The lists are reused across
+    /// iterations.
     peers: BTreeMap<NodeId, (Vec<NodeMessage>, usize)>,
     is_filled: bool,
 }
 
 impl Outbox {
+    /// Queues a Raft message, adding it to the recipient's current Raft frame if it fits.
     pub fn raft(&mut self, message: Message) {
         let bytes = size(&message);
         let (frames, open) = self.of(message.to);
@@ -35,8 +39,9 @@ impl Outbox {
         *open = bytes;
     }
 
+    /// Queues a non-Raft message as a frame of its own.
     pub fn other(&mut self, to: NodeId, message: NodeMessage) {
-        // In front of the raft frame it would cut in two; nothing depends on their order.
+        // Insert before the current Raft frame, to avoid splitting it. Their order does not matter.
         let (frames, _) = self.of(to);
         let at = match frames.last() {
             Some(NodeMessage::Raft(_)) => frames.len() - 1,
@@ -50,7 +55,7 @@ impl Outbox {
         self.peers.entry(to).or_default()
     }
 
-    /// Hands out all frames, by peer.
+    /// Passes all queued frames to `send`, peer by peer.
     pub fn drain(&mut self, mut send: impl FnMut(NodeId, NodeMessage)) {
         if !std::mem::take(&mut self.is_filled) {
             return;
@@ -65,7 +70,7 @@ impl Outbox {
     }
 }
 
-/// About what the message takes in a frame.
+/// Returns the approximate encoded size of a message.
 fn size(message: &Message) -> usize {
     MESSAGE_OVERHEAD
         + match &message.body {

@@ -1,20 +1,19 @@
-//! The membership of the cluster, as group 1 has replicated it.
+//! The cluster's membership, as replicated in the root group.
 //!
-//! It lives in a tree of its own (group 1, kind 10), outside the default keyspace's revisions,
-//! hash and quota, together with the catalogue of groups (`catalogue`). It changes in two ways
-//! only: a configuration change of group 1, whose context says what it means (`RootChange`), and
-//! commands that are the root's own. Both are checked here, at apply, so that every node gives
-//! the same verdict; what a leader checks before it proposes (health, strict reconfiguration) is
-//! `node::membership`'s.
+//! It is stored in its own tree (`ROOT_TREE`) together with the catalogue of groups (`catalogue`),
+//! and does not affect the default keyspace's revisions, hash or quota. Only two kinds of entry
+//! change it: the root group's configuration changes, whose context is a `RootChange`, and root
+//! commands. Both are checked here, on apply, so that every node reaches the same result. The
+//! leader's checks before proposing (health, strict reconfiguration) are in `node::membership`.
 //!
-//! A removed id is remembered for ever. An incarnation is bound once: another data directory that
-//! claims the same id is refused until the operator has removed and added the member again (which
-//! gives it a new id).
+//! A removed ID is remembered forever. A member's incarnation is set only once. Another data
+//! directory that claims the same ID is refused until the operator removes the member and adds it
+//! again, which gives it a new ID.
 //!
-//! Where there are further groups, a member is removed in two entries: the first makes it
-//! *departing*, and the leaders of the other groups take it out of their configurations; the
-//! second, which the leader of group 1 proposes once they have, is the removal. So a group never
-//! counts on a voter that the cluster no longer lets speak.
+//! If there are non-root groups, removing a member takes two entries. The first marks it as
+//! *departing*, and the leaders of the other groups remove it from their configurations. The root
+//! group's leader then proposes the second, the actual removal. A group therefore never depends on
+//! a voter whose connections the cluster refuses.
 
 use super::catalogue::Catalogue;
 use super::change::{RootChange, decode_context, encode_context};
@@ -30,32 +29,37 @@ use crate::types::{
 use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The tree kind of the membership, in group 1.
+/// The kind of the root group's tree that stores the membership and the catalogue.
 pub const ROOT_TREE: u8 = 10;
 
-/// The membership at one applied index.
+/// The cluster-wide state at one applied index of the root group: the membership, the catalogue and
+/// the versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RootState {
+    /// The current voters and learners.
     pub members: BTreeMap<NodeId, Member>,
-    /// Ids that were members and never will be again. Disjoint from `members`.
+    /// IDs of removed members, which can never be used again. Disjoint from `members`.
     pub removed: BTreeSet<NodeId>,
-    /// The change that removes the departing members, and who waits for it. While group 1's
-    /// configuration is joint it is the change that entered it.
+    /// The pending change that removes the departing members, and the request that waits for it.
+    /// While the root group's configuration is joint, this is the change that entered it.
     pub departing: Option<(RequestId, RootChange)>,
+    /// The non-root groups.
     pub catalogue: Catalogue,
-    /// The version that the cluster was told to go down to; empty if it was not.
+    /// The target version of a requested downgrade, or empty if there is none.
     pub downgrade: String,
-    /// Version 1 has no row, so that release 0.1 can read the tree.
+    /// The cluster version. Version 1 is not stored, so that release 0.1 can read the tree.
     pub version: ClusterVersion,
 }
 
 impl RootState {
-    /// The members as a new cluster starts: none has published itself.
+    /// Creates the root state of a new cluster, in which no member has published its attributes
+    /// yet.
     pub fn founded(members: impl IntoIterator<Item = Member>) -> RootState {
         let members = members.into_iter().map(|member| (member.id, unpublished(member)));
         RootState { members: members.collect(), ..RootState::default() }
     }
 
+    /// Returns the members that are not learners.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| !member.is_learner)
     }
@@ -80,7 +84,8 @@ impl RootState {
         self.voters().map(|member| member.id).filter(|id| !departing.contains(id)).collect()
     }
 
-    /// The checks that belong at apply: they look at nothing but the replicated membership.
+    /// Validates a membership change on apply. It uses only the replicated membership, so it is
+    /// deterministic.
     pub fn check(&self, change: &RootChange) -> Result<(), ApiError> {
         match change {
             RootChange::LeaveJoint => return Ok(()),
@@ -89,14 +94,15 @@ impl RootState {
                 if self.departing.is_some() || matches!(**change, RootChange::Depart(_)) {
                     return Err(ApiError::Unhealthy);
                 }
-                // Until the change is made the further groups have nobody but those who stay.
+                // Until the removal completes, the non-root groups have only the remaining voters,
+                // so there must be one.
                 let leaving = change.removes();
                 if self.voters().all(|member| leaving.contains(&member.id)) {
                     return Err(ApiError::NotEnoughStarted);
                 }
                 return self.check(change);
             }
-            // Who is on its way out is left alone until it is gone.
+            // A departing member cannot be changed.
             RootChange::Promote(id) | RootChange::UpdatePeerUrls { id, .. }
                 if self.departing().contains(id) =>
             {
@@ -114,7 +120,8 @@ impl RootState {
         };
         match change {
             RootChange::Add(member) => {
-                // An id is never used twice; etcd calls one that was removed "not found" even here.
+                // IDs are never reused. Like etcd, report a removed ID as "not found" even when
+                // adding it.
                 if self.removed.contains(&id) {
                     return Err(ApiError::MemberNotFound);
                 }
@@ -153,8 +160,8 @@ impl RootState {
         Ok(())
     }
 
-    /// A joint change: plain ones about different members, each of which could be made, and
-    /// somebody is left to vote.
+    /// Validates a joint change. It must consist of valid plain changes for different members, and
+    /// leave at least one voter.
     fn check_joint(&self, changes: &[RootChange]) -> Result<(), ApiError> {
         let mut after = self.clone();
         let mut seen = BTreeSet::new();
@@ -191,8 +198,8 @@ impl RootState {
         Ok(())
     }
 
-    /// Checks a committed configuration change against the membership. `Ok(true)` when raft's
-    /// configuration changes with it.
+    /// Checks a committed configuration change against the membership. Returns `Ok(true)` if it
+    /// also changes Raft's configuration.
     pub fn verdict(&self, conf: &ConfChange, change: &RootChange) -> Result<bool, ApiError> {
         self.check(change)?;
         let joint = matches!(change, RootChange::Joint { .. });
@@ -202,7 +209,8 @@ impl RootState {
         Ok(!matches!(change, RootChange::UpdatePeerUrls { .. } | RootChange::Depart(_)))
     }
 
-    /// Makes the change, which `check` has accepted. `conf` is group 1's configuration after it.
+    /// Applies a change that `check` has accepted. `conf` is the root group's configuration after
+    /// the change.
     pub fn apply(
         &mut self,
         tree: &mut Tree,
@@ -225,7 +233,7 @@ impl RootState {
                     }
                 }
                 if conf.is_joint() {
-                    // Whom it removes goes on voting until the configuration is left.
+                    // The removed members keep voting until the joint configuration ends.
                     self.set_departing(tree, Some((request, change)))?;
                 } else {
                     self.left_joint(tree, conf, change.removes())?;
@@ -238,7 +246,7 @@ impl RootState {
         }
     }
 
-    /// Group 1's joint configuration has ended: whom it removed is gone.
+    /// Removes the departing members after the root group has left a joint configuration.
     pub fn on_left_joint(&mut self, tree: &mut Tree, conf: &ConfState) -> Result<(), StorageError> {
         let removed = self.departing();
         self.set_departing(tree, None)?;
@@ -294,7 +302,7 @@ impl RootState {
         self.store(tree, id)
     }
 
-    /// Carries out the command of the entry `at`. One that is refused has changed nothing.
+    /// Applies the root command in the entry at index `at`. A refused command changes nothing.
     pub fn run(
         &mut self,
         tree: &mut Tree,
@@ -320,7 +328,7 @@ impl RootState {
             }
             RootCommand::LimitKeyspace { group, limits } => {
                 self.change_keyspace(tree, group, |keyspace| {
-                    limits.into_iter().for_each(|(limit, most)| keyspace.limits.set(limit, most));
+                    limits.into_iter().for_each(|(limit, value)| keyspace.limits.set(limit, value));
                 })?
             }
             RootCommand::ChangeKeyspace { group, quota_bytes, phase } => {
@@ -350,7 +358,8 @@ impl RootState {
         version: ClusterVersion,
         prepared: &[NodeId],
     ) -> Result<Result<(), ApiError>, StorageError> {
-        // First: the member that was added since the proposal may be this one, and lack the version.
+        // Check this first: a member added since the proposal may be this one, and may not support
+        // the version.
         if self.members.keys().any(|id| !prepared.contains(id)) {
             return Ok(Err(ApiError::Unhealthy));
         }
@@ -369,7 +378,7 @@ impl RootState {
         Ok(Ok(()))
     }
 
-    /// A member tells its name and addresses and binds its data directory.
+    /// Records a member's name and client URLs, and binds its ID to its incarnation.
     fn publish(
         &mut self,
         tree: &mut Tree,
@@ -391,8 +400,8 @@ impl RootState {
         Ok(Ok(()))
     }
 
-    /// Leaves `id` as the only member, a voter; the others count as removed. For the operator
-    /// who has lost them for good.
+    /// Removes all members except `id`, and makes that member a voter. An operator uses this after
+    /// losing the others permanently.
     pub fn keep_only(&mut self, tree: &mut Tree, id: NodeId) -> Result<(), StorageError> {
         let others: Vec<NodeId> = self.members.keys().copied().filter(|m| *m != id).collect();
         for other in others {
@@ -402,7 +411,7 @@ impl RootState {
         self.apply_plain(tree, RootChange::Promote(id))
     }
 
-    /// Notes the version to go down to; an empty one ends that.
+    /// Records the target version of a downgrade. An empty target cancels the downgrade.
     fn set_downgrade(&mut self, tree: &mut Tree, target: String) -> Result<(), StorageError> {
         let row = row(DOWNGRADE, 0);
         if target.is_empty() {
@@ -414,7 +423,7 @@ impl RootState {
         Ok(())
     }
 
-    /// Reads the membership back from its tree.
+    /// Loads the root state from its tree.
     pub fn load(tree: &Tree) -> Result<RootState, StorageError> {
         let mut root = RootState::default();
         let mut cursor = tree.view().cursor_once();
@@ -464,7 +473,7 @@ impl RootState {
         Ok(root)
     }
 
-    /// Writes every row: for a new cluster's first checkpoint.
+    /// Writes all members and groups to the tree, for a new cluster's first checkpoint.
     pub fn store_all(&self, tree: &mut Tree) -> Result<(), StorageError> {
         for &id in self.members.keys().chain(&self.removed) {
             self.store(tree, id)?;
@@ -493,7 +502,7 @@ impl RootState {
     }
 }
 
-/// A member that has not said yet who it is.
+/// Clears the attributes that a member publishes itself: its name, client URLs and incarnation.
 fn unpublished(member: Member) -> Member {
     Member { name: String::new(), client_urls: vec![], incarnation: None, ..member }
 }

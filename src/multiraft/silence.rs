@@ -1,29 +1,31 @@
-//! How long each peer has been silent. One count for each pair of nodes stands in for the heartbeats of all
-//! groups that rest. It is in ticks, as their timers are: a node that was paused holds that against nobody.
+//! Tracks how long each peer has been silent. One counter per peer replaces the heartbeats of all
+//! quiesced groups. It counts ticks, like Raft's timers, so a node that was paused does not
+//! conclude that its peers are down.
 
 use crate::types::NodeId;
 use std::collections::BTreeMap;
 
+/// A failure detector that counts the ticks since each peer was last heard from.
 #[derive(Debug)]
 pub struct Silence {
-    /// Of the peers that are present.
+    /// Ticks since the last message from each peer that is present.
     ticks: BTreeMap<NodeId, u32>,
-    /// After so many a peer is absent: an election timeout.
+    /// Ticks of silence after which a peer counts as absent: one election timeout.
     ticks_max: u32,
 }
 
 impl Silence {
-    /// Everybody is absent at first.
+    /// Creates a detector in which all peers start as absent.
     pub fn new(ticks_max: u32) -> Silence {
         Silence { ticks: BTreeMap::new(), ticks_max }
     }
 
-    /// Something has come from the peer. True if it was absent.
+    /// Records a message from `peer`. Returns true if the peer was absent.
     pub fn heard(&mut self, peer: NodeId) -> bool {
         self.ticks.insert(peer, 0).is_none()
     }
 
-    /// True if somebody is absent from now on.
+    /// Advances time by one tick. Returns true if any peer has become absent.
     pub fn tick(&mut self) -> bool {
         let before = self.ticks.len();
         self.ticks.values_mut().for_each(|ticks| *ticks += 1);
@@ -31,11 +33,12 @@ impl Silence {
         self.ticks.len() < before
     }
 
+    /// Returns whether `peer` was heard from within the last election timeout.
     pub fn is_present(&self, peer: NodeId) -> bool {
         self.ticks.contains_key(&peer)
     }
 
-    /// An election timeout at most.
+    /// Returns the ticks since `peer` was last heard from, capped at one election timeout.
     pub fn ticks(&self, peer: NodeId) -> u32 {
         self.ticks.get(&peer).copied().unwrap_or(self.ticks_max)
     }

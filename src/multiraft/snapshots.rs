@@ -1,10 +1,10 @@
-//! Raft snapshots, pulled: the state of one group as a stream of chunks.
+//! Raft snapshot transfer, in which a follower pulls the state of one group in chunks.
 //!
 //! ```text
 //!  leader                                        follower
 //!  MakeSnapshot ─► Applier::pin ─► SnapshotServer
 //!  SnapshotReady{meta} ── MsgSnapshot{meta} ──►  InstallSnapshot{meta}
-//!                   ◄── SnapshotFetch{cursor} ──  Installer: bulk-loads aside
+//!                   ◄── SnapshotFetch{cursor} ──  Installer: bulk-loads into new trees
 //!  SnapshotServer::serve ── SnapshotChunk ──►     ... until `last`
 //!                                                 Applier::install   (in memory)
 //!                                                 checkpoint         (store durable)
@@ -12,20 +12,22 @@
 //!                   ◄── AppendReply{index} ─────  once that is durable
 //! ```
 //!
-//! Why this order. The store must have the state before the log gives up its own: were `LogStart`
-//! first, a crash would leave a log that begins after what the store holds, a gap nobody can
-//! fill. A crash
-//! - while fetching: the half-loaded trees belong to no checkpoint; their pages are free again.
-//! - after `install`, before the checkpoint: the same; the old state and the old log are whole.
-//! - after the checkpoint, before `LogStart`: the store is ahead of its log. Its meta says so
-//!   (`GroupMeta::installed`), and boot writes the `LogStart` that was missing.
-//! - after `LogStart`: done; if the reply was lost, the leader probes and finds the follower.
+//! The store must hold the snapshot before the log discards its entries. If `LogStart` came first,
+//! a crash would leave a gap between the store's state and the start of the log. In this order, a
+//! crash at any point is safe:
+//! - While fetching: the partly loaded trees belong to no checkpoint, so their pages are free
+//!   again.
+//! - After `install` but before the checkpoint: likewise, and the old state and log are intact.
+//! - After the checkpoint but before `LogStart`: the store is ahead of the log. Its metadata says
+//!   so (`GroupMeta::installed`), and startup writes the missing `LogStart`.
+//! - After `LogStart`: the install is complete. If the reply was lost, the leader probes the
+//!   follower.
 //!
-//! The follower decides the pace: one chunk is on its way at a time, so that a slow one costs the
-//! leader a pinned view and no memory. A view is let go when nobody has fetched from it for
-//! `PIN_IDLE_MS`, or at `PIN_AGE_MS` in any case; a fetch that comes later is told so and the
-//! follower refuses the snapshot, whereupon its leader starts over. Chunks carry a checksum made
-//! where they were read; a view has an id unique to the process, so chunks of two never mix.
+//! The follower sets the pace. Only one chunk is in flight, so a slow follower costs the leader a
+//! pinned view but no memory. The leader releases a view after `PIN_IDLE_MS` without a fetch, and
+//! always after `PIN_AGE_MS`. A later fetch gets `SnapshotGone`, the follower refuses the snapshot,
+//! and the leader starts over. Each chunk carries a checksum computed where it was read. Each view
+//! has a unique ID, so chunks of two views never mix.
 
 use super::wire::{NodeMessage, SnapshotChunk, SnapshotFetch, SnapshotItem};
 use crate::btree::{BulkLoader, Store, Tree, TreeKind, View};
@@ -38,21 +40,25 @@ use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// A view nobody fetches from is let go after this long: longer than a follower waits for a
-/// chunk, retries included.
+/// A pinned snapshot is released after this long without a fetch. It is longer than a follower
+/// waits for a chunk, including retries.
 pub const PIN_IDLE_MS: u64 = 60_000;
-/// No view is pinned for longer: pages freed since then cannot be reused.
+/// Maximum time that a snapshot stays pinned. Pages freed in the meantime cannot be reused.
 pub const PIN_AGE_MS: u64 = 3_600_000;
-/// Views pinned per group: a few followers may need one at once; the oldest gives way.
+/// Maximum pinned snapshots per group, since several followers may need one at once. Beyond it, the
+/// least recently used one is released.
 pub const PINS_PER_GROUP_MAX: usize = 4;
 
-/// The state of a group at one applied index.
+/// A pinned Raft snapshot: immutable views of a group's trees at one applied index.
 #[derive(Clone, Debug)]
 pub struct Pin {
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
+    /// A nonzero ID that distinguishes this pin from all others.
     pub id: u64,
+    /// The snapshot's log position and configuration.
     pub meta: SnapshotMeta,
-    /// Ascending by kind.
+    /// The group's trees, in ascending order of kind.
     pub trees: Vec<(TreeKind, View)>,
 }
 
@@ -63,7 +69,7 @@ struct Offered {
     used_ms: u64,
 }
 
-/// Serves chunks of pinned states. Reads the store, so it runs beside the core, not in it.
+/// Serves chunks of pinned Raft snapshots. It reads the store, so it runs outside the core.
 #[derive(Debug)]
 pub struct SnapshotServer {
     offered: BTreeMap<u64, Offered>,
@@ -72,10 +78,12 @@ pub struct SnapshotServer {
 }
 
 impl SnapshotServer {
+    /// Creates a server that sends chunks of about `chunk_bytes`.
     pub fn new(chunk_bytes: usize) -> SnapshotServer {
         SnapshotServer { offered: BTreeMap::new(), now_ms: 0, chunk_bytes }
     }
 
+    /// Makes a snapshot available for fetching, subject to `PINS_PER_GROUP_MAX`.
     pub fn offer(&mut self, pin: Pin) {
         let of_group: Vec<(u64, u64)> = self
             .offered
@@ -92,7 +100,7 @@ impl SnapshotServer {
         self.offered.insert(pin.id, Offered { pin, since_ms: now, used_ms: now });
     }
 
-    /// Lets go of views past their time.
+    /// Advances the clock and releases expired snapshots.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         let now = self.now_ms;
@@ -101,7 +109,7 @@ impl SnapshotServer {
         });
     }
 
-    /// Answers one fetch.
+    /// Answers a fetch with the next chunk, or with `SnapshotGone` if the snapshot is not pinned.
     pub fn serve(&mut self, fetch: &SnapshotFetch) -> Result<NodeMessage, StorageError> {
         let &SnapshotFetch { group, id, meta_index, .. } = fetch;
         let now = self.now_ms;
@@ -126,8 +134,8 @@ impl SnapshotServer {
     }
 }
 
-/// The items after `cursor`, about `bytes_max` of them and at least one, and whether they are
-/// the last.
+/// Reads about `bytes_max` of items after `cursor`, and at least one if any remain. Also returns
+/// whether they are the last.
 pub fn read_chunk(
     pin: &Pin,
     cursor: Option<&(u8, Bytes)>,
@@ -159,7 +167,7 @@ pub fn read_chunk(
     Ok((items, true))
 }
 
-/// Over the items as the wire spells them, so that what arrives is what was read.
+/// Returns the checksum of a chunk's items, with which the receiver verifies them end to end.
 pub fn checksum(items: &[SnapshotItem]) -> u32 {
     let mut out = BytesMut::new();
     let mut crc = 0;
@@ -174,50 +182,65 @@ pub fn checksum(items: &[SnapshotItem]) -> u32 {
     crc
 }
 
-/// What the core wants the installer to do, in this order.
+/// A command from the core to the installer. The variants are in the order in which they occur.
 #[derive(Debug)]
 pub enum InstallStep {
+    /// Starts loading a snapshot, and discards any unfinished one of the same group.
     Begin {
+        /// The group that the snapshot belongs to.
         group: GroupId,
+        /// The snapshot's log position and configuration.
         meta: SnapshotMeta,
     },
+    /// Loads the next chunk.
     Chunk(SnapshotChunk),
-    /// Every chunk is in: hand the trees to the applier.
+    /// Completes the trees for the applier, after the last chunk.
     Finish {
+        /// The group whose snapshot is complete.
         group: GroupId,
     },
+    /// Discards a partly loaded snapshot.
     Abort {
+        /// The group whose snapshot is discarded.
         group: GroupId,
     },
 }
 
-/// What became of a chunk.
+/// The result of loading one chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkInstalled {
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
+    /// The ID of the sender's `Pin`.
     pub id: u64,
-    /// False when the chunk was damaged or out of order: the fetch is over.
+    /// False if the chunk was damaged or out of order, which ends the fetch.
     pub ok: bool,
-    /// The newest item taken, where the next fetch goes on.
+    /// Tree kind and key of the last loaded item, after which the next fetch continues.
     pub cursor: Option<(u8, Bytes)>,
+    /// Whether this was the snapshot's last chunk.
     pub last: bool,
 }
 
-/// A whole fetched state, for `Applier::install`.
+/// A completely fetched Raft snapshot, ready for `Applier::install`.
 #[derive(Debug)]
 pub struct InstallReady {
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
+    /// The snapshot's log position and configuration.
     pub meta: SnapshotMeta,
+    /// The loaded trees, which belong to no checkpoint yet.
     pub trees: BTreeMap<TreeKind, Tree>,
 }
 
-/// What a step came to.
+/// The result of an `InstallStep`.
 #[derive(Debug)]
 pub enum InstallOutcome {
+    /// There is nothing to report.
     Nothing,
-    /// `Action::ChunkInstalled`.
+    /// A chunk was processed. Report it to the core with `Action::ChunkInstalled`.
     Taken(ChunkInstalled),
-    /// `Applier::install`, then `Action::Applied` or `Action::SnapshotRefused`.
+    /// The snapshot is complete. Pass it to `Applier::install`, and then report `Action::Applied`
+    /// or `Action::SnapshotRefused`.
     Ready(Box<InstallReady>),
 }
 
@@ -229,7 +252,8 @@ struct Loading {
     cursor: Option<(u8, Bytes)>,
 }
 
-/// Loads fetched states aside, into trees that no checkpoint knows yet.
+/// Loads fetched Raft snapshots into new trees, which belong to no checkpoint until they are
+/// installed.
 #[derive(Debug)]
 pub struct Installer {
     store: Store,
@@ -237,11 +261,13 @@ pub struct Installer {
 }
 
 impl Installer {
+    /// Creates an installer that loads into `store`.
     pub fn new(store: Store) -> Installer {
         Installer { store, loading: BTreeMap::new() }
     }
 
-    /// Reserves space for a chunk. Returns the bytes that the disk lacks; unless that is 0, do not `step` the chunk.
+    /// Reserves disk space for a chunk, and returns the number of bytes missing. Pass the chunk to
+    /// `step` only if that is 0.
     pub fn reserve(&self, chunk: &SnapshotChunk) -> Result<u64, StorageError> {
         if !self.loading.contains_key(&chunk.group) {
             return Ok(0);
@@ -249,6 +275,7 @@ impl Installer {
         self.store.reserve_load(chunk.items.iter().map(|item| item.key.len() + item.value.len()))
     }
 
+    /// Runs one step of loading a snapshot.
     pub fn step(&mut self, step: InstallStep) -> Result<InstallOutcome, StorageError> {
         let outcome = self.run(step);
         if self.loading.is_empty() {
@@ -296,7 +323,7 @@ impl Installer {
             return Ok(InstallOutcome::Nothing);
         };
         loading.close()?;
-        // A tree without items sent none: it is empty, not missing.
+        // An empty tree sends no items, so create the trees that are missing.
         let kinds = TREE_KINDS
             .into_iter()
             .chain((group == GroupId::ROOT).then_some(TreeKind(super::root::ROOT_TREE)));
@@ -336,7 +363,7 @@ impl Loading {
     }
 }
 
-/// Whether the items go on after the chunk's cursor in strictly ascending order.
+/// Returns whether the items follow the chunk's cursor in strictly ascending order.
 fn is_ascending(chunk: &SnapshotChunk) -> bool {
     let mut before = chunk.after.as_ref().map(|(kind, key)| (*kind, key));
     chunk.items.iter().all(|item| {

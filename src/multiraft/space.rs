@@ -13,19 +13,19 @@ use crate::mvcc::{DeleteCost, Deletion};
 use crate::types::{GroupId, StorageError};
 use std::collections::BTreeMap;
 
-/// `StoreSpace::expiry_bytes` is rounded down to this, so that it seldom changes.
+/// `StoreSpace::expiry_bytes` is rounded down to a multiple of this, so that it rarely changes.
 const EXPIRY_STEP_BYTES: u64 = 256 << 10;
 
 /// What the core must know about the store's space besides `Pressure`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSpace {
-    /// What the expiry of all leases would need.
+    /// Disk space needed to expire all leases.
     pub expiry_bytes: u64,
-    /// What the disk lacks for a checkpoint that is held back; 0 if none is.
+    /// Disk space missing for a checkpoint that is held back, or 0 if none is held back.
     pub missing_bytes: u64,
 }
 
-/// What the core tells the applier about the disk.
+/// The disk space settings that the core passes to the applier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpacePolicy {
     /// `CoreConfig::disk_reserve_bytes`. A quarter of it is kept in the reserve file.
@@ -39,9 +39,10 @@ pub(super) struct Space {
     pub policy: SpacePolicy,
     pub reserve_file_bytes: u64,
     missing_bytes: u64,
-    /// An empty checkpoint would let go of WAL entries and pages.
+    /// Whether an empty checkpoint would free WAL entries and pages.
     pub wants_release: bool,
-    /// By group, folded ones included; only where it is not 0.
+    /// Disk space needed to expire each group's leases, including evicted groups. Zeros are
+    /// omitted.
     expiry: BTreeMap<GroupId, u64>,
     expiry_bytes: u64,
 }
@@ -56,33 +57,37 @@ impl Space {
     }
 }
 
-/// What came of an attempt to begin a checkpoint.
+/// The result of an attempt to begin a checkpoint.
 #[derive(Debug)]
 pub enum Attempt {
+    /// The checkpoint has begun.
     Begun(CheckpointJob),
-    /// An empty checkpoint has begun. It saves nothing.
+    /// An empty checkpoint has begun instead. It writes only a meta page.
     Releasing(CheckpointJob),
-    /// There is no room. Nothing has changed; try again later.
+    /// The disk lacks the space. Nothing has changed; try again later.
     HeldBack,
 }
 
 impl Applier {
+    /// Returns the store's disk space needs, for the core.
     pub fn space(&self) -> StoreSpace {
         let expiry_bytes = self.space.expiry_bytes / EXPIRY_STEP_BYTES * EXPIRY_STEP_BYTES;
         StoreSpace { expiry_bytes, missing_bytes: self.space.missing_bytes }
     }
 
+    /// Updates the disk space settings. When space becomes short, it schedules an empty checkpoint.
     pub fn set_space_policy(&mut self, policy: SpacePolicy) {
         self.space.wants_release =
             policy.is_short && (self.space.wants_release || !self.space.policy.is_short);
         self.space.policy = policy;
     }
 
-    /// Whether the last attempt to begin a checkpoint found no room.
+    /// Returns whether the last attempt to begin a checkpoint lacked disk space.
     pub fn is_held_back(&self) -> bool {
         self.space.missing_bytes > 0
     }
 
+    /// Returns whether the core has reported low disk space, or a checkpoint is held back.
     pub fn is_short_of_space(&self) -> bool {
         self.space.policy.is_short || self.is_held_back()
     }
@@ -92,7 +97,7 @@ impl Applier {
         (self.space.wants_release || self.store.is_raising_format()) && self.running.is_none()
     }
 
-    /// Begins a checkpoint if the disk has room for it.
+    /// Begins a checkpoint if the disk has space for it.
     pub fn try_begin_checkpoint(&mut self) -> Result<Attempt, StorageError> {
         if self.store.is_raising_format() {
             return Ok(Attempt::Releasing(self.begin_release()));
@@ -105,21 +110,22 @@ impl Applier {
         let groups = self.groups.len() + self.unused.left.len();
         let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
         if missing > 0 && self.store.reusable().releasable_bytes > 0 {
-            self.wanted = true;
+            self.checkpoint_wanted = true;
             return Ok(Attempt::Releasing(self.begin_release()));
         }
         let reserve = self.space.reserve_file_bytes;
         if (1..=reserve).contains(&missing) {
-            // A little more, for the file system's own blocks.
+            // Release a little more than is missing, for the file system's own blocks.
             let left = (reserve - missing).saturating_sub(reserve / 64);
             self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
             missing = self.store.reserve_checkpoint(&trees, groups, true)?;
         }
         self.look_at_disk();
         if missing > 0 {
-            // What is left of the reserve file will be used when the rest is there.
+            // Subtract the remaining reserve file, which will be used once the rest of the space is
+            // free.
             self.space.missing_bytes = missing.saturating_sub(self.space.reserve_file_bytes).max(1);
-            self.wanted = true;
+            self.checkpoint_wanted = true;
             return Ok(Attempt::HeldBack);
         }
         self.space.missing_bytes = 0;
@@ -137,7 +143,8 @@ impl Applier {
         Ok(())
     }
 
-    /// See `Keyspace::delete_cost`. Nothing for a group that no longer exists.
+    /// Estimates the disk space for a deletion (see `Keyspace::delete_cost`). It is zero if the
+    /// group no longer exists.
     pub fn delete_cost(
         &mut self,
         group: GroupId,

@@ -1,13 +1,13 @@
-//! How large a log is, by index: enough to answer "from which index on are the entries at most
-//! this many bytes", in memory that does not grow with the log.
+//! Tracks the approximate size of a Raft log in bounded memory, to find the index after which the
+//! entries total at most a given number of bytes.
 
 use crate::types::LogIndex;
 use std::collections::VecDeque;
 
-/// Marks kept; when there are more, every second one is forgotten and marks come half as often.
+/// Maximum number of marks. Beyond it, every second mark is dropped and the stride doubles.
 const MARKS_MAX: usize = 1024;
 
-/// Running sum of entry bytes with marks along the way.
+/// A running total of a log's entry bytes, sampled at intervals (*marks*).
 #[derive(Clone, Debug)]
 pub struct LogSizes {
     /// (index, bytes of all entries up to and including it), ascending.
@@ -25,6 +25,7 @@ impl Default for LogSizes {
 }
 
 impl LogSizes {
+    /// Records an appended entry of `bytes` bytes.
     pub fn append(&mut self, index: LogIndex, bytes: u64) {
         self.total += bytes;
         self.last = index;
@@ -41,7 +42,7 @@ impl LogSizes {
         }
     }
 
-    /// Entries after `index` are gone from the log's end.
+    /// Records that the entries after `index` were truncated.
     pub fn truncate(&mut self, index: LogIndex) {
         while self.marks.back().is_some_and(|&(at, _)| at > index) {
             self.marks.pop_back();
@@ -52,7 +53,7 @@ impl LogSizes {
         }
     }
 
-    /// Entries up to `index` are gone from the log's beginning.
+    /// Records that the entries up to `index` were trimmed.
     pub fn trim(&mut self, index: LogIndex) {
         while self.marks.len() > 1 && self.marks[1].0 <= index {
             self.marks.pop_front();
@@ -64,12 +65,13 @@ impl LogSizes {
         self.marks.len() <= 1
     }
 
-    /// The log starts anew.
+    /// Forgets all entries, when the log restarts after a Raft snapshot.
     pub fn restart(&mut self) {
         *self = LogSizes::default();
     }
 
-    /// The lowest known index after which the entries are at most `bytes`; zero when all are.
+    /// Returns the lowest marked index after which the entries total at most `bytes`, or zero if
+    /// the whole log is that small.
     pub fn index_with_at_most(&self, bytes: u64) -> LogIndex {
         let at = self.marks.partition_point(|&(_, sum)| self.total - sum > bytes);
         match at {

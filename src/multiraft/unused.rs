@@ -1,8 +1,10 @@
-//! Keyspaces that nobody uses leave the applier's memory: they are *folded*, and the store alone has them.
+//! Evicts (*folds*) unused keyspaces from the applier's memory, so that they exist only in the
+//! store.
 //!
-//! A keyspace is folded when the newest checkpoint has all of it, nothing was applied in it from one round to the
-//! next, and the driver has no reader of it. Checkpoints then pass it over. Whatever needs it unfolds it first,
-//! which reads a few pages; readers are shown it as it was before anything comes of that. Group 1 is never folded.
+//! A keyspace is evicted when it is fully checkpointed, nothing was applied to it between two
+//! eviction rounds, and it has no readers. Checkpoints then skip it. Any operation that needs it
+//! loads it first, which reads a few pages. Readers get a view of the loaded state before they see
+//! that operation's effects. The root group is never evicted.
 
 use super::apply::{Applier, GroupState};
 use super::meta::GroupMeta;
@@ -10,36 +12,42 @@ use crate::mvcc::Keyspace;
 use crate::types::{GroupId, StorageError};
 use std::collections::BTreeSet;
 
-/// Looked at between two jobs: a fraction of a millisecond.
+/// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
 const GROUPS_PER_STEP: usize = 32;
-/// After so many rounds without a checkpoint, a keyspace that only waits for one asks for it.
-const ROUNDS_UNSAVED_MAX: u32 = 12;
+/// After this many eviction rounds without a checkpoint, a keyspace that needs only a checkpoint to
+/// be evicted requests one.
+const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 
 #[derive(Debug, Default)]
 pub(super) struct Unused {
+    /// The evicted groups.
     pub folded: BTreeSet<GroupId>,
-    /// Folded or ended since a checkpoint last began. The next one frees their logs, or their trees.
+    /// Groups evicted or destroyed since the last checkpoint began. The next checkpoint frees the
+    /// logs of the evicted groups, and the trees of the destroyed ones.
     pub left: BTreeSet<GroupId>,
-    /// Whom the present round has yet to look at, and when the next one is due.
+    /// The groups that the current round has yet to examine. `due_ms` is the start of the next
+    /// round.
     round: Vec<GroupId>,
     due_ms: u64,
-    /// Since a checkpoint last began.
+    /// Number of rounds since the last checkpoint began.
     pub rounds: u32,
 }
 
 impl Applier {
+    /// Returns whether the group's keyspace is evicted.
     pub fn is_folded(&self, group: GroupId) -> bool {
         self.unused.folded.contains(&group)
     }
 
-    /// Whether `fold` has something to look at.
+    /// Returns whether `fold` has groups to examine.
     pub fn is_fold_due(&self, now_ms: u64) -> bool {
         let is_round_due = self.groups.len() > 1 && now_ms >= self.unused.due_ms;
         self.running.is_none() && (is_round_due || !self.unused.round.is_empty())
     }
 
-    /// Folds a few unused keyspaces. `let_go` refuses one that has readers, and else drops its own view of it.
-    pub fn fold(&mut self, now_ms: u64, mut let_go: impl FnMut(GroupId) -> bool) {
+    /// Evicts a few unused keyspaces. `try_release` must return false if the keyspace has readers, and
+    /// otherwise drop the caller's view of it.
+    pub fn fold(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
         if !self.is_fold_due(now_ms) {
             return;
         }
@@ -58,29 +66,30 @@ impl Applier {
             }
             let (newest, older) = self.store.metas_of(group);
             let is_stored = newest == Some(state.meta.encode()) && state.keyspace.is_stored();
-            self.wanted |= !is_stored && self.unused.rounds > ROUNDS_UNSAVED_MAX;
-            if is_stored && state.keyspace.opens_quickly() && let_go(group) {
+            self.checkpoint_wanted |= !is_stored && self.unused.rounds > ROUNDS_WITHOUT_CHECKPOINT_MAX;
+            if is_stored && state.keyspace.opens_quickly() && try_release(group) {
                 state.keyspace.leave_cache();
                 self.groups.remove(&group);
                 self.unused.folded.insert(group);
                 self.unused.left.insert(group);
-                // Its log is needed until both checkpoints have everything.
-                self.unsaved_removals += u64::from(newest != older);
+                // Count this as a change, because the group's log is needed until both checkpoints
+                // contain all of its state.
+                self.pending_background_steps += u64::from(newest != older);
             }
         }
     }
 
-    /// Brings the keyspace back into memory if it is folded.
+    /// Loads the group's keyspace into memory if it is evicted.
     pub fn unfold(&mut self, group: GroupId) -> Result<(), StorageError> {
         if !self.groups.contains_key(&group) && self.unused.folded.remove(&group) {
-            let meta = self.store.metas_of(group).0.expect("the store has what is folded");
-            self.begin(group, GroupMeta::decode(&meta, &self.path)?)?;
+            let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
+            self.open_group(group, GroupMeta::decode(&meta, &self.path)?)?;
         }
         Ok(())
     }
 
-    /// Opens a keyspace as the store has it, for readers too.
-    pub(super) fn begin(&mut self, group: GroupId, meta: GroupMeta) -> Result<(), StorageError> {
+    /// Opens a keyspace from the store, and queues its view for readers (`take_begun`).
+    pub(super) fn open_group(&mut self, group: GroupId, meta: GroupMeta) -> Result<(), StorageError> {
         let keyspace = Keyspace::open(group, &self.store)?;
         self.begun.push((group, meta.applied, keyspace.view()));
         self.groups.insert(group, GroupState::new(keyspace, meta));

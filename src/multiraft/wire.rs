@@ -1,9 +1,9 @@
-//! What two nodes say to each other, and its layout. Raft messages of all groups that leave in
-//! one turn share one frame; everything else is about one group.
+//! The messages between two nodes, and their encoding. The Raft messages of all groups from one
+//! iteration of the core share a frame, and every other message has its own.
 //!
-//! A frame's payload is one `NodeMessage`: a tag byte, then the fields as `codec` lays out
-//! integers (LEB128), byte strings (length, bytes) and raft messages. The transport adds length
-//! and checksum (`codec::frame`). A decoder never allocates more than the frame's own size.
+//! A frame's payload is one `NodeMessage`: a tag byte, and then the fields in `codec`'s encoding of
+//! integers (LEB128), byte strings (length, bytes) and Raft messages. The transport adds the length
+//! and checksum (`codec::frame`). The decoder allocates only in proportion to the frame's size.
 
 use crate::codec::raft::{decode_message, encode_message};
 use crate::codec::varint::{put_bool, put_bytes, put_varint, put_zigzag};
@@ -12,129 +12,172 @@ use crate::types::version::ClusterVersion;
 use crate::types::{ApiError, GroupId, LeaseId, LogIndex, Message, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// One frame between two nodes.
+/// The payload of one frame between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeMessage {
-    /// Everything raft had for the receiver in one turn, heartbeats of many groups included.
+    /// The Raft messages of one iteration for the receiver, including the heartbeats of many
+    /// groups.
     Raft(Vec<Message>),
-    /// A node that installs a raft snapshot asks for a part of it.
+    /// Requests the next chunk of a Raft snapshot.
     SnapshotFetch(SnapshotFetch),
+    /// The reply to `SnapshotFetch`.
     SnapshotChunk(SnapshotChunk),
-    /// The sender does not have (any more) what was asked for.
+    /// The reply to `SnapshotFetch` if the sender does not have the snapshot, or no longer has it.
     SnapshotGone {
+        /// The group from the request.
         group: GroupId,
+        /// The pin ID from the request.
         id: u64,
+        /// The snapshot index from the request.
         meta_index: LogIndex,
     },
-    /// A follower passes a client's keepalive or TTL question on to the leader.
+    /// Forwards a client's keepalive or TTL request from a follower to the leader.
     LeaseAsk {
+        /// The group that the lease belongs to.
         group: GroupId,
+        /// The request ID, which the reply repeats.
         id: RequestId,
+        /// The lease to renew or inspect.
         lease: LeaseId,
+        /// True for a keepalive, and false for a TTL request.
         renew: bool,
     },
+    /// The reply to `LeaseAsk`.
     LeaseTold {
+        /// The group that the lease belongs to.
         group: GroupId,
+        /// The ID of the request being answered.
         id: RequestId,
+        /// The lease's TTLs, or why the sender cannot report them.
         outcome: LeaseOutcome,
     },
-    /// A follower passes a membership change on to the leader (encoded by `node::membership`).
+    /// Forwards a membership change from a follower to the leader.
     MembershipAsk {
+        /// The request that waits for the change.
         id: RequestId,
+        /// The change, as encoded by `node::membership`.
         change: Bytes,
     },
-    /// A member tells the leader of a group the running hash of its state: at some indexes,
-    /// ascending, and at the end at its newest.
+    /// Reports a replica's rolling state hashes to the group's leader, which compares them.
     StateHashes {
+        /// The group whose state was hashed.
         group: GroupId,
+        /// Hashes at sampled indexes in ascending order, ending with the replica's latest.
         hashes: Vec<(LogIndex, u64)>,
     },
-    /// The leader's checks refused it; a change that passed them is answered by its entry.
+    /// The reply to `MembershipAsk` if the leader's checks refused the change. An accepted change
+    /// is answered when its entry is applied.
     MembershipRefused {
+        /// The ID of the refused request.
         id: RequestId,
+        /// Why the change was refused.
         error: ApiError,
     },
+    /// The node heartbeat.
     Pulse(Pulse),
+    /// The sender's state in an upgrade.
     VersionReport(VersionReport),
     /// Asks the receiver to give up rolling back to a release that lacks `version` (`node::upgrade`).
     PrepareVersion {
+        /// The cluster version to prepare for.
         version: ClusterVersion,
-        /// No operator has asked for it.
+        /// Whether the leader started the finalization itself, without an operator's command.
         is_automatic: bool,
     },
 }
 
-/// Where the sender stands in an upgrade that is not finalized.
+/// The sender's state in an upgrade that is not finalized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionReport {
-    /// The version that its data directory durably requires.
+    /// The cluster version that the sender's data directory durably requires.
     pub prepared: ClusterVersion,
-    /// It does not finalize without the operator's command.
+    /// Whether the sender finalizes only on the operator's command.
     pub hold: bool,
 }
 
-/// A node's sign of life, in place of the heartbeats of all groups that rest (`node::rest`).
+/// The node heartbeat, which replaces the Raft heartbeats of all quiesced groups (`node::rest`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pulse {
-    /// Groups that the sender leads and lets rest from now on: its term, and its last entry.
+    /// Groups that the sender leads and is now quiescing, each with the sender's term and last
+    /// index.
     pub resting: Vec<(GroupId, Term, LogIndex)>,
-    /// Groups in which it is awake and hears no leader, or has just ceased to lead.
+    /// Groups in which the sender is awake and hears from no leader, or has just stopped leading.
     pub missed: Vec<GroupId>,
 }
 
-/// `cursor` is the item after which to go on, `None` from the beginning; `id` is 0 in the first
-/// fetch and what the first chunk said from then on, so that chunks of two pinned views never mix.
+/// A request for the next chunk of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotFetch {
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
+    /// 0 in the first fetch, and afterwards the pin ID from the first chunk, so that chunks of two
+    /// pinned snapshots never mix.
     pub id: u64,
+    /// The snapshot's log index.
     pub meta_index: LogIndex,
+    /// Tree kind and key of the item after which to continue. `None` starts at the beginning.
     pub cursor: Option<(u8, Bytes)>,
 }
 
-/// At most about `SNAPSHOT_CHUNK_BYTES` of items in ascending order of (kind, key).
+/// One chunk of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotChunk {
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
+    /// The ID of the sender's `Pin`.
     pub id: u64,
+    /// The snapshot's log index.
     pub meta_index: LogIndex,
-    /// The cursor that was asked for: tells a late duplicate.
+    /// The cursor from the request, which lets the receiver detect a late duplicate.
     pub after: Option<(u8, Bytes)>,
+    /// Up to about `SNAPSHOT_CHUNK_BYTES` of items, in ascending order of (kind, key).
     pub items: Vec<SnapshotItem>,
+    /// Whether this is the snapshot's last chunk.
     pub last: bool,
-    /// crc32 of the items as encoded, computed where they were read from the store.
+    /// The checksum of `items` (`snapshots::checksum`), computed where they were read from the
+    /// store.
     pub crc: u32,
 }
 
+/// One key-value pair from one of a group's trees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotItem {
+    /// The kind of the tree that the pair belongs to.
     pub kind: u8,
+    /// The key in that tree.
     pub key: Bytes,
+    /// The value in that tree.
     pub value: Bytes,
+    /// Whether the pair counts as live in the tree's subtree counts.
     pub live: bool,
 }
 
 impl SnapshotItem {
+    /// Returns the bytes that the item counts for in a chunk's size limit.
     pub fn cost(&self) -> usize {
         self.key.len() + self.value.len() + 16
     }
 }
 
+/// The leader's answer to a forwarded keepalive or TTL request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseOutcome {
-    /// Seconds; granted 0 when there is no such lease.
+    /// The leader has looked up the lease.
     Known {
+        /// The TTL that the lease was granted with, or 0 if the lease does not exist.
         granted_seconds: i64,
+        /// The time until the lease expires.
         remaining_seconds: i64,
     },
+    /// The member that received the request is not the leader.
     NotLeader,
-    /// The receiver could not confirm that it leads.
+    /// The member that received the request could not confirm that it is still the leader.
     Unconfirmed,
 }
 
 impl NodeMessage {
-    /// The lowest version whose members can decode this message. The match has no wildcard, so that a new message
-    /// has to choose.
+    /// Returns the lowest cluster version whose members can decode this message. The match has no
+    /// wildcard, so that every new message must declare its version.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
             NodeMessage::Raft(_)
@@ -254,7 +297,7 @@ impl NodeMessage {
         }
     }
 
-    /// Reads a whole payload.
+    /// Decodes the complete payload of one frame.
     pub fn decode(payload: &Bytes) -> Result<NodeMessage, DecodeError> {
         let mut reader = Reader::new(payload);
         let message = NodeMessage::read(&mut reader)?;
@@ -341,7 +384,8 @@ impl NodeMessage {
     }
 }
 
-/// Refusals a leader gives to a membership change, by their number on the wire: append only.
+/// The errors with which a leader refuses a membership change. The position is the wire code, so
+/// only append to this list.
 const REFUSALS: [ApiError; 14] = [
     ApiError::Unhealthy,
     ApiError::NotLeader,

@@ -1,17 +1,19 @@
-//! Keyspaces that live on some members only, and how group 1 moves them. `plan` chooses where to; `node::moves`
-//! does it. A copy goes from A to D so:
+//! Placed keyspaces, which have replicas on only some members, and the root group's protocol for
+//! moving them. `plan` chooses the targets, and `node::moves` performs the moves. A replica moves
+//! from member A to member D in these steps:
 //!
-//! | in group 1 | said by | what follows |
+//! | root group entry | proposed by | effect |
 //! |---|---|---|
-//! | `Move` | its leader | D begins a replica that has nothing |
-//! | `Taken` | the group's leader | D is added as a learner and filled; a joint change makes it a voter, and A a learner |
-//! | `Arrived` | the group's leader | clients are served by D; A answers those that it has, and is removed |
-//! | `Cleared` | the group's leader | A ends its replica; its trees and its log go |
-//! | `Forgotten` | A | it can be chosen again |
+//! | `Move` | the root group's leader | D creates an empty replica |
+//! | `Taken` | the group's leader | D is added as a learner and catches up; a joint change makes it a voter, and A a learner |
+//! | `Arrived` | the group's leader | D serves clients; A finishes its pending requests, and is removed |
+//! | `Cleared` | the group's leader | A destroys its replica, including its trees and its log |
+//! | `Forgotten` | A | A can be chosen as a target again |
 //!
-//! Promised: whoever is in the group's configuration is a holder. A new target may come at any time, and a
-//! leader of the group may know an old one. So it changes nothing before it has seen its own term accepted here
-//! (it then knows all that its predecessors knew), and reports of other terms and other targets count for nothing.
+//! Invariant: every member of the group's configuration is in `Placement::holders`. The target may
+//! change at any time, and the group's leader may know only an old one. A leader therefore changes
+//! nothing until it has seen the root group accept its own term, by which time it knows everything
+//! that its predecessors knew. Reports for other terms or other targets are ignored.
 
 pub mod plan;
 
@@ -28,47 +30,53 @@ use std::sync::Arc;
 const ZONE_BYTES_MAX: usize = 63;
 
 impl Catalogue {
-    /// `None` for a group that is on every member.
+    /// Returns the group's placement, or `None` if the group is on every member.
     pub fn placement(&self, group: GroupId) -> Option<&Placement> {
-        // Asked for every message.
+        // Fast path, because this is called for every message.
         if !self.has_placed {
             return None;
         }
         self.groups.get(&group)?.placement.as_deref()
     }
 
+    /// Returns all placed groups with their placements.
     pub fn placements(&self) -> impl Iterator<Item = (GroupId, &Placement)> {
         self.groups
             .iter()
             .filter_map(|(group, listed)| Some((*group, listed.placement.as_deref()?)))
     }
 
-    /// Whether the member is to have a replica of the group.
+    /// Returns whether `member` should have a replica of the group.
     pub fn is_on(&self, group: GroupId, member: NodeId) -> bool {
         group == GroupId::ROOT || self.groups.get(&group).is_some_and(|listed| listed.is_on(member))
     }
 
-    /// The groups that the member has yet to forget, and since which entry of group 1.
+    /// Returns the groups whose replicas `member` still has to delete, each with the index of the
+    /// root group's entry that removed the replica.
     pub fn left_by(&self, member: NodeId) -> impl Iterator<Item = (GroupId, LogIndex)> {
         self.placements().filter_map(move |(group, it)| Some((group, *it.left.get(&member)?)))
     }
 
+    /// Returns whether the operator has drained `member`.
     pub fn is_drained(&self, member: NodeId) -> bool {
         self.sites.get(&member).is_some_and(|site| site.is_drained)
     }
 
-    /// Whose turn it is to lead a further group, of these voters: so each leads about as many.
+    /// Returns the preferred leader of a non-root group among `voters`, skipping drained members.
+    /// Each voter is preferred for about the same number of groups.
     pub fn leader_among(&self, group: GroupId, voters: &[NodeId]) -> Option<NodeId> {
-        let turn = match self.placement(group) {
+        let rotation = match self.placement(group) {
             None => group.0,
-            // Its voters were chosen in turn as well.
+            // A placed group's voters were also assigned in rotation, so hash the ID to avoid a
+            // correlation.
             Some(_) => Prng::stream(group.0, "leader").next_u64(),
         };
-        let from_there = voters.iter().cycle().skip((turn % voters.len().max(1) as u64) as usize);
+        let from_there = voters.iter().cycle().skip((rotation % voters.len().max(1) as u64) as usize);
         from_there.take(voters.len()).copied().find(|id| !self.is_drained(*id))
     }
 
-    /// To whom `member` passes the group's clients on. `None` if it serves them itself.
+    /// Returns the member to which `member` relays the group's clients, or `None` if it serves them
+    /// itself.
     pub fn home_for(
         &self,
         group: GroupId,
@@ -82,7 +90,7 @@ impl Catalogue {
 }
 
 impl RootState {
-    /// Carries out the command of the entry at `at`.
+    /// Applies a placement command from the entry at index `at`.
     pub(super) fn place(
         &mut self,
         tree: &mut Tree,
@@ -99,7 +107,7 @@ impl RootState {
             }
             PlaceCommand::Create { name, quota_bytes, load, copies, away } => {
                 let homes = Planner::new(self, &away, &Members::new()).first_homes(copies);
-                let placement = Placement { copies, natives: homes.clone(), ..at_home(homes) };
+                let placement = Placement { copies, natives: homes.clone(), ..settled_on(homes) };
                 let made = self.create_keyspace(tree, name, quota_bytes, load, Some(placement))?;
                 Ok(made.map(RootReply::Keyspace))
             }
@@ -169,14 +177,15 @@ impl RootState {
         change(it);
         assert!(
             it.homes.union(&it.target).all(|id| it.holders.contains(id)),
-            "a home without a replica"
+            "a serving or target member is not a holder"
         );
-        assert!(it.left.keys().all(|id| !it.holders.contains(id)), "a holder that is to forget");
+        assert!(it.left.keys().all(|id| !it.holders.contains(id)), "a former holder is still a holder");
         self.catalogue.store(tree, group).map(|()| Ok(RootReply::Done))
     }
 
-    /// For a member that goes on alone: what it `has` lives on it, and the rest is lost with the others.
-    pub(super) fn gather_on(
+    /// Makes `member` the only holder of each placed group that it `has`, and destroys the other
+    /// placed groups. It is used when all other members are lost.
+    pub(super) fn keep_only_on(
         &mut self,
         tree: &mut Tree,
         member: NodeId,
@@ -185,7 +194,7 @@ impl RootState {
         let placed: Vec<GroupId> = self.catalogue.placements().map(|(group, _)| group).collect();
         for group in placed {
             let alone = |it: &mut Placement| {
-                *it = Placement { copies: it.copies, ..at_home(Members::from([member])) };
+                *it = Placement { copies: it.copies, ..settled_on(Members::from([member])) };
             };
             let done = match has(group) {
                 true => self.change_placement(tree, group, alone)?.map(drop),
@@ -197,7 +206,7 @@ impl RootState {
     }
 }
 
-fn at_home(homes: Members) -> Placement {
+fn settled_on(homes: Members) -> Placement {
     Placement { target: homes.clone(), holders: homes.clone(), homes, ..Placement::default() }
 }
 

@@ -1,8 +1,9 @@
-//! Where copies should go: a function of what group 1 has agreed on, and of who is away.
+//! Chooses the members for replicas, as a function of the root state and the set of unreachable
+//! members.
 //!
-//! A copy goes to a voter that is there, has room and is not drained: in the zone that has the fewest of the
-//! keyspace's copies, then to the member whose copies weigh least. Every move that nobody has forced makes one
-//! of these two counts more even, so that moves come to an end.
+//! A replica goes to a voter that is reachable, not full and not drained. The planner prefers the
+//! zone with the fewest replicas of that keyspace, and then the member with the lowest load. Every
+//! optional move makes one of these two measures more even, so the moves eventually stop.
 
 use crate::multiraft::root::RootState;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason};
@@ -10,27 +11,31 @@ use crate::types::prng::Prng;
 use crate::types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
-/// Keyspaces on their way at once.
+/// Maximum number of keyspaces moving at the same time.
 const MOVES_MAX: usize = 16;
 
 type Next = Option<(Members, Reason)>;
 
+/// Plans the placement of new keyspaces and the moves of existing ones.
 pub struct Planner<'a> {
     root: &'a RootState,
     away: &'a Members,
-    /// Away for so long that their copies are made anew.
+    /// Members that have been unreachable for so long that their replicas are replaced.
     lost: &'a Members,
-    /// Of every voter that stays, what the targets weigh that it is in.
+    /// For each voter that is not departing, the total load of the keyspaces whose target includes
+    /// it.
     loads: BTreeMap<NodeId, usize>,
 }
 
 impl<'a> Planner<'a> {
+    /// Creates a planner. `away` are the unreachable members, and `lost` are those that have been
+    /// unreachable for so long that their replicas should be replaced.
     pub fn new(root: &'a RootState, away: &'a Members, lost: &'a Members) -> Planner<'a> {
         let loads = root.staying().into_iter().map(|id| (id, 0)).collect();
         let mut planner = Planner { root, away, lost, loads };
         root.catalogue
             .placements()
-            .for_each(|(_, it)| planner.count(&it.target, it.load() as isize));
+            .for_each(|(_, placement)| planner.count(&placement.target, placement.load() as isize));
         planner
     }
 
@@ -40,11 +45,14 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// For a new keyspace. Fewer than it wants if no more can take it, and none unless those are most.
-    /// Every member works this out, also one whose older version has passed weights over: so copies are only counted.
+    /// Chooses the members for a new keyspace. Returns fewer than `copies` if too few are eligible,
+    /// and none unless they form a majority of `copies`.
+    ///
+    /// Every member must compute the same result, including one whose older release ignored
+    /// weights. So this counts replicas and does not weigh them.
     pub fn first_homes(mut self, copies: u64) -> Members {
-        for (_, it) in self.root.catalogue.placements() {
-            self.count(&it.target, 1 - it.load() as isize);
+        for (_, placement) in self.root.catalogue.placements() {
+            self.count(&placement.target, 1 - placement.load() as isize);
         }
         let mut homes = Members::new();
         for _ in 0..copies {
@@ -53,27 +61,28 @@ impl<'a> Planner<'a> {
         if homes.len() as u64 > copies / 2 { homes } else { Members::new() }
     }
 
-    /// The moves to begin now: first those that must be, then those that make things better.
+    /// Returns the moves to start now. Required moves take priority over those that only improve
+    /// the balance.
     pub fn moves(mut self) -> Vec<PlaceCommand> {
         let (root, away) = (self.root, self.away);
         let has_quorum = |of: &Members| of.difference(away).count() > of.len() / 2;
-        // A group without one cannot change, and must not keep the others waiting.
-        let able = || root.catalogue.placements().filter(|(_, it)| has_quorum(&it.homes));
-        let goes_on =
-            |it: &Placement| it.holders.difference(&it.homes).all(|id| !away.contains(id));
-        let mut under_way = able().filter(|(_, it)| it.is_moving() && goes_on(it)).count();
+        // A group without a quorum cannot move, and must not block the others.
+        let with_quorum = || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
+        let can_progress =
+            |placement: &Placement| placement.holders.difference(&placement.homes).all(|id| !away.contains(id));
+        let mut under_way = with_quorum().filter(|(_, placement)| placement.is_moving() && can_progress(placement)).count();
         let mut commands = BTreeMap::new();
-        for next in [Planner::needed, Planner::better] {
-            for (group, it) in able() {
+        for next in [Planner::required_move, Planner::balancing_move] {
+            for (group, placement) in with_quorum() {
                 let may =
-                    (under_way < MOVES_MAX || it.is_moving()) && !commands.contains_key(&group);
-                if may && let Some((target, reason)) = next(&self, group, it) {
-                    self.count(&it.target, -(it.load() as isize));
-                    self.count(&target, it.load() as isize);
-                    under_way += usize::from(!it.is_moving());
+                    (under_way < MOVES_MAX || placement.is_moving()) && !commands.contains_key(&group);
+                if may && let Some((target, reason)) = next(&self, group, placement) {
+                    self.count(&placement.target, -(placement.load() as isize));
+                    self.count(&target, placement.load() as isize);
+                    under_way += usize::from(!placement.is_moving());
                     commands.insert(
                         group,
-                        PlaceCommand::Move { group, moves: it.moves, target, reason },
+                        PlaceCommand::Move { group, moves: placement.moves, target, reason },
                     );
                 }
             }
@@ -81,63 +90,64 @@ impl<'a> Planner<'a> {
         commands.into_values().collect()
     }
 
-    fn needed(&self, group: GroupId, it: &Placement) -> Next {
-        for &id in &it.target {
-            let Some(reason) = self.must_go(id) else { continue };
-            let mut target = without(&it.target, id);
-            // Rather than nobody, the one whose place it was to take.
-            let former = it.homes.difference(&it.target).find(|id| self.loads.contains_key(id));
-            let former = former.copied().filter(|_| !it.homes.contains(&id));
-            let instead = self.best(group, it, &target).or(former);
-            target.extend(instead);
-            if target.is_empty() && !it.homes.contains(&id) {
-                return Some((it.homes.clone(), reason));
+    fn required_move(&self, group: GroupId, placement: &Placement) -> Next {
+        for &id in &placement.target {
+            let Some(reason) = self.reason_to_leave(id) else { continue };
+            let mut target = without(&placement.target, id);
+            // If no other member is eligible, fall back to the member that `id` was meant to
+            // replace.
+            let former = placement.homes.difference(&placement.target).find(|id| self.loads.contains_key(id));
+            let former = former.copied().filter(|_| !placement.homes.contains(&id));
+            let replacement = self.best(group, placement, &target).or(former);
+            target.extend(replacement);
+            if target.is_empty() && !placement.homes.contains(&id) {
+                return Some((placement.homes.clone(), reason));
             }
-            // A copy that may come back is better than none.
-            let is_no_loss = reason == Reason::Departs || !it.homes.contains(&id);
-            if instead.is_some() || is_no_loss && !target.is_empty() {
+            // Without a replacement, keep a replica that may come back.
+            let is_no_loss = reason == Reason::Departs || !placement.homes.contains(&id);
+            if replacement.is_some() || is_no_loss && !target.is_empty() {
                 return Some((target, reason));
             }
         }
-        if it.is_moving() {
+        if placement.is_moving() {
             return None;
         }
-        let has_or_takes = |id: &NodeId| match it.target.contains(id) {
-            true => self.must_go(*id).is_none(),
-            false => self.takes(it, *id),
+        let holds_or_is_eligible = |id: &NodeId| match placement.target.contains(id) {
+            true => self.reason_to_leave(*id).is_none(),
+            false => self.is_eligible(placement, *id),
         };
-        if !it.pins.is_empty() && it.pins != it.target && it.pins.iter().all(has_or_takes) {
-            return Some((it.pins.clone(), Reason::Pinned));
+        if !placement.pins.is_empty() && placement.pins != placement.target && placement.pins.iter().all(holds_or_is_eligible) {
+            return Some((placement.pins.clone(), Reason::Pinned));
         }
-        let mut target = it.target.clone();
-        if (target.len() as u64) < it.copies {
-            target.insert(self.best(group, it, &target)?);
-        } else if target.len() as u64 > it.copies {
+        let mut target = placement.target.clone();
+        if (target.len() as u64) < placement.copies {
+            target.insert(self.best(group, placement, &target)?);
+        } else if target.len() as u64 > placement.copies {
             let worth_least = |id: &&NodeId| {
-                let is_unfit = self.away.contains(id) || self.must_go(**id).is_some();
-                (is_unfit, self.cost(it, &without(&it.target, **id), **id))
+                let is_unfit = self.away.contains(id) || self.reason_to_leave(**id).is_some();
+                (is_unfit, self.cost(placement, &without(&placement.target, **id), **id))
             };
-            target.remove(it.target.iter().max_by_key(worth_least)?);
+            target.remove(placement.target.iter().max_by_key(worth_least)?);
         }
-        (target != it.target).then_some((target, Reason::Copies))
+        (target != placement.target).then_some((target, Reason::Copies))
     }
 
-    fn better(&self, group: GroupId, it: &Placement) -> Next {
-        if it.is_moving() || !it.pins.is_empty() || !it.target.is_disjoint(self.away) {
+    fn balancing_move(&self, group: GroupId, placement: &Placement) -> Next {
+        if placement.is_moving() || !placement.pins.is_empty() || !placement.target.is_disjoint(self.away) {
             return None;
         }
-        it.target.iter().find_map(|&id| {
-            let mut target = without(&it.target, id);
-            let instead = self.best(group, it, &target)?;
-            let (_, shared, load) = self.cost(it, &target, id);
-            let (_, would_share, would_load) = self.cost(it, &target, instead);
-            target.insert(instead);
+        placement.target.iter().find_map(|&id| {
+            let mut target = without(&placement.target, id);
+            let replacement = self.best(group, placement, &target)?;
+            let (_, shared, load) = self.cost(placement, &target, id);
+            let (_, would_share, would_load) = self.cost(placement, &target, replacement);
+            target.insert(replacement);
             let reason = if would_share < shared { Reason::Zones } else { Reason::Balance };
-            ((would_share, would_load + it.load()) < (shared, load)).then_some((target, reason))
+            ((would_share, would_load + placement.load()) < (shared, load)).then_some((target, reason))
         })
     }
 
-    fn must_go(&self, id: NodeId) -> Option<Reason> {
+    fn reason_to_leave(&self, id: NodeId) -> Option<Reason> {
         if !self.loads.contains_key(&id) {
             Some(Reason::Departs)
         } else if self.lost.contains(&id) {
@@ -147,29 +157,31 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether the member can be given a copy of this keyspace.
-    fn takes(&self, it: &Placement, id: NodeId) -> bool {
-        self.must_go(id).is_none()
+    /// Returns whether the member is eligible for a new replica of this keyspace.
+    fn is_eligible(&self, placement: &Placement, id: NodeId) -> bool {
+        self.reason_to_leave(id).is_none()
             && !self.away.contains(&id)
-            && !it.is_left_by(id)
+            && !placement.is_left_by(id)
             && self.root.members[&id].incarnation.is_some()
             && self.root.catalogue.sites.get(&id).is_none_or(|site| !site.is_full)
     }
 
-    /// The member for one more copy, beside those on `others`.
-    fn best(&self, group: GroupId, it: &Placement, others: &Members) -> Option<NodeId> {
-        let free = self.loads.keys().filter(|id| !others.contains(id) && self.takes(it, **id));
-        // By lot among equals: the copies of a member that is lost are then made from many others.
-        let lot = |id: NodeId| Prng::new(group.0.rotate_left(32) ^ id.0).next_u64();
-        free.copied().min_by_key(|id| (self.cost(it, others, *id), lot(*id)))
+    /// Returns the best member for one more replica, in addition to those on `others`.
+    fn best(&self, group: GroupId, placement: &Placement, others: &Members) -> Option<NodeId> {
+        let free = self.loads.keys().filter(|id| !others.contains(id) && self.is_eligible(placement, **id));
+        // Break ties pseudo-randomly, so that a lost member's replicas are rebuilt from many
+        // different members.
+        let tie_break = |id: NodeId| Prng::new(group.0.rotate_left(32) ^ id.0).next_u64();
+        free.copied().min_by_key(|id| (self.cost(placement, others, *id), tie_break(*id)))
     }
 
-    /// Less is better: whether it is not asked for, how many `others` share its zone, its load.
-    fn cost(&self, it: &Placement, others: &Members, id: NodeId) -> (bool, usize, usize) {
+    /// Returns the cost of a replica on `id`, where lower is better: whether the member is not
+    /// pinned, how many of `others` share its zone, and its load.
+    fn cost(&self, placement: &Placement, others: &Members, id: NodeId) -> (bool, usize, usize) {
         let zone = |id| self.root.catalogue.sites.get(&id).map_or("", |site| site.zone.as_str());
         let shared =
             others.iter().filter(|other| !zone(id).is_empty() && zone(**other) == zone(id));
-        (!it.pins.contains(&id), shared.count(), self.loads.get(&id).copied().unwrap_or(0))
+        (!placement.pins.contains(&id), shared.count(), self.loads.get(&id).copied().unwrap_or(0))
     }
 }
 

@@ -10,7 +10,7 @@ fn ids(ids: &[u64]) -> Members {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// Group 1 by itself.
+/// The root group's state machine, without Raft.
 struct Root {
     state: RootState,
     tree: Tree,
@@ -53,7 +53,8 @@ impl Root {
         self.state.catalogue.placement(group).expect("placed").clone()
     }
 
-    /// Carries out what is planned until that is nothing. How many copies each member has then.
+    /// Performs planned moves until there are none left. Returns the number of replicas on each
+    /// member.
     fn settle(&mut self, lost: &[u64]) -> Vec<usize> {
         let lost = ids(lost);
         while let Some(command) = Planner::new(&self.state, &lost, &lost).moves().into_iter().next()
@@ -115,7 +116,7 @@ fn wishes_are_followed_as_far_as_they_can_be() {
 }
 
 #[test]
-fn what_comes_late_ends_no_replica() {
+fn stale_commands_remove_no_replica() {
     let mut root = Root::new(2, 0, 1);
     root.create("k", 1, &[2]).expect("made");
     let to = |moves, id| PlaceCommand::Move {
