@@ -1,4 +1,5 @@
-//! Base snapshots on their way from a server to the object store, and back to a scratch file.
+//! Transfers base snapshots between scratch files and the object store, and verifies their
+//! checksums.
 
 use super::Error;
 use super::state::witness;
@@ -17,12 +18,14 @@ use std::sync::Arc;
 
 const CHUNK_BYTES: u64 = 128 << 10;
 
-/// Writes a snapshot to a scratch file, and checks the SHA-256 at its end.
+/// Writes a snapshot to a scratch file, and verifies the SHA-256 checksum at the end of the
+/// snapshot.
 pub struct SnapshotFile {
     file: Arc<dyn crate::io::File>,
     length: u64,
     digest: Context,
-    /// The last bytes, which may turn out to be the checksum.
+    /// The last 32 bytes received. They are not hashed yet, because they may be the trailing
+    /// checksum.
     tail: Vec<u8>,
 }
 
@@ -42,12 +45,12 @@ impl SnapshotFile {
         Ok(())
     }
 
-    pub fn has_right_checksum(self) -> bool {
+    pub fn checksum_matches(self) -> bool {
         self.digest.finish().as_ref() == self.tail
     }
 }
 
-/// The scratch file that an object is downloaded to.
+/// Returns the name of the scratch file that `object` is downloaded to.
 pub fn scratch_name(object: &str) -> String {
     object.replace('/', "_")
 }
@@ -59,7 +62,8 @@ pub fn open(file: &ScratchFile) -> Result<Snapshot, RestoreError> {
     }
 }
 
-/// The snapshot's newest version, if it is a put.
+/// Returns the snapshot's newest key version in the form of `state::witness`, or `None` if that
+/// version is not a put.
 pub fn newest_put(snapshot: &Snapshot) -> Result<Option<KeyValue>, RestoreError> {
     let version = snapshot.newest_version(GroupId::ROOT)?.filter(|it| !it.key.is_empty());
     Ok(version.and_then(|version| {
@@ -92,7 +96,8 @@ impl Location {
         let reader = FileReader { file: file.disk.open(&file.path, OpenMode::Read)?, offset: 0 };
         let mut encoder = GzEncoder::new(reader, Compression::fast());
         let mut chunks = std::iter::from_fn(|| {
-            // One read yields as soon as there is output, so that compression never blocks for long.
+            // A single `read` returns as soon as the encoder has output, so compression never
+            // blocks the task for long.
             let mut chunk = vec![0; CHUNK_BYTES as usize];
             match encoder.read(&mut chunk) {
                 Ok(0) => None,
@@ -104,7 +109,7 @@ impl Location {
         written.map_err(|why| Error::Store(format!("cannot write {name}: {why}")))
     }
 
-    /// Downloads a base, and checks that it is a whole snapshot of the expected revision.
+    /// Downloads a base snapshot to a scratch file, and verifies its checksum and revision.
     pub(super) async fn download_base(
         &self,
         name: &str,
@@ -113,11 +118,12 @@ impl Location {
         let scratch = self.scratch_file(&scratch_name(name));
         let mut file = SnapshotFile::create(&scratch)?;
         self.download(name, &mut |bytes| file.append(bytes)).await?;
-        if !file.has_right_checksum() {
+        if !file.checksum_matches() {
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
         let revisions = open(&scratch).and_then(|snapshot| {
-            // Format 1 named a base after its newest version, even if a compaction was newer.
+            // Format 1 names a base after the revision of its newest key version, even if the
+            // compact revision is higher, so accept either revision.
             Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
         });
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {

@@ -1,4 +1,4 @@
-//! Connections to the cluster, and their renewal when a token expires.
+//! Connections to the cluster, which re-authenticate when the auth token expires.
 
 use crate::io::{BoxFuture, BoxFutureRef, Clock, until};
 use bytes::Bytes;
@@ -11,13 +11,13 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
-/// How the backup reaches a cluster. Errors are messages for the operator.
+/// Opens the backup's connections to a cluster. Errors are messages for the operator.
 pub trait Connector: Send + Sync {
-    /// The members to try, in order. Asked again before each connection attempt.
+    /// Returns the endpoints to try, in order. Called before each connection attempt.
     fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>>;
 
-    /// An authenticated connection. `keyspace` is given only for servers that lack `Keyspaces.Follow`, whose
-    /// named keyspaces must be read as an ordinary client would.
+    /// Opens an authenticated connection to `endpoint`. `keyspace` is set only for servers that
+    /// lack `Keyspaces.Follow`, whose named keyspaces must be read through the ordinary client API.
     fn connect<'a>(
         &'a self,
         endpoint: &'a str,
@@ -69,14 +69,14 @@ impl Service<Request<Body>> for Connection {
     }
 }
 
-/// A connection that authenticates again when its token is no longer accepted. Streams that are already open
-/// stay on the old connection, so an expired token interrupts nothing.
+/// A client of one member that reconnects and re-authenticates when its token is rejected. Open
+/// streams stay on the old connection, so an expired token does not interrupt them.
 pub(super) struct Client {
     connector: Arc<dyn Connector>,
     pub clock: Arc<dyn Clock>,
     endpoint: String,
     keyspace: Option<String>,
-    /// The connection, and how many there have been.
+    /// The current connection and its generation number, which counts from 1.
     current: tokio::sync::Mutex<(Option<Connection>, u64)>,
 }
 
@@ -85,13 +85,14 @@ impl Client {
         Client { connector, clock, endpoint, keyspace: None, current: Default::default() }
     }
 
-    /// A client of the same member in a named keyspace.
-    pub fn within(&self, keyspace: &str) -> Client {
+    /// Returns a client of the same member that sends its requests to the named `keyspace`.
+    pub fn for_keyspace(&self, keyspace: &str) -> Client {
         let client = Client::new(self.connector.clone(), self.clock.clone(), self.endpoint.clone());
         Client { keyspace: Some(keyspace.to_string()), ..client }
     }
 
-    /// The current connection, unless it is number `rejected`.
+    /// Returns the current connection and its generation. Connects first if there is no connection,
+    /// or if its generation is `rejected`.
     async fn connection(&self, rejected: u64) -> Result<(Connection, u64), Status> {
         let mut current = self.current.lock().await;
         if let (Some(connection), number) = &*current
@@ -105,7 +106,8 @@ impl Client {
         Ok((connection, current.1))
     }
 
-    /// Makes a call that is safe to repeat.
+    /// Makes an idempotent call. If the token is rejected, re-authenticates and retries, for up to
+    /// three attempts in total.
     pub async fn call<T, F>(
         &self,
         timeout: Duration,
@@ -118,14 +120,14 @@ impl Client {
         loop {
             let (connection, number) = self.connection(rejected).await?;
             attempts += 1;
-            match self.within_time(timeout, call(connection)).await {
+            match self.with_timeout(timeout, call(connection)).await {
                 Err(status) if attempts < 3 && needs_new_token(&status) => rejected = number,
                 outcome => return outcome,
             }
         }
     }
 
-    pub async fn within_time<T>(
+    pub async fn with_timeout<T>(
         &self,
         timeout: Duration,
         future: impl Future<Output = Result<T, Status>>,

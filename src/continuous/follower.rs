@@ -1,14 +1,17 @@
-//! Follows one keyspace: proves that it continues the stored history, then records what happens in it.
+//! Follows one keyspace: verifies that the keyspace continues the stored history, then records its
+//! changes.
 //!
-//! Four loops run side by side, so that none of them waits for a slow other one:
+//! Four loops run concurrently, so that a slow loop does not delay the others:
 //!
-//! - `read` records each revision as the watch delivers it;
-//! - `probe` asks for the newest revision, leases and users, and confirms coverage once `read` has caught up;
-//! - `take_bases` uploads snapshots. The watch goes on meanwhile, so a new base leaves no hole;
-//! - `anchor` keeps a hash of the server's history for the next proof.
+//! - `read` records each revision as the watch delivers it.
+//! - `probe` polls the newest revision, leases and users, and confirms coverage once `read` has
+//!   caught up.
+//! - `take_bases` uploads base snapshots. The watch continues during an upload, so a new base
+//!   leaves no gap.
+//! - `anchor` refreshes the hash that the next connection uses to verify continuity.
 //!
-//! All four end when the watch does. An unbroken watch is the evidence that their answers come from the same
-//! history.
+//! All four loops end when the watch ends, because only an unbroken watch shows that the responses
+//! they receive belong to the same history.
 
 mod continuity;
 
@@ -33,21 +36,24 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// How often leases and users are read. Also the probe interval in clusters with many keyspaces.
+/// Interval between reads of leases and users. Also the probe interval in clusters with many
+/// keyspaces.
 const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
-/// With more keyspaces than this, idle ones are not watched or woken, so that servers can evict them.
+/// In a cluster with more keyspaces than this, the backup neither watches nor wakes idle named
+/// keyspaces, so that the servers can evict them.
 const ALWAYS_WATCHED_MAX: usize = 64;
-/// A watch that is silent for this long is idle, or stuck if the keyspace has newer revisions.
-const SILENCE: Duration = Duration::from_secs(30);
+/// A watch that delivers nothing for this long is considered idle, or stuck if the server has newer
+/// revisions.
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why an attempt to follow ended.
+/// The reason why an attempt to follow a keyspace ended.
 pub enum Stop {
     Failed(String),
-    /// The next revision is no longer available. A new chain must begin.
+    /// The next revision is no longer available, so the follower must start a new chain.
     Compacted,
-    /// The server has another history than the backup.
+    /// The server's revision history differs from the backup's.
     Diverged(String),
 }
 
@@ -66,8 +72,9 @@ impl From<Error> for Stop {
     }
 }
 
-/// Follows a keyspace until the history diverges. The default keyspace also returns when it fails, because that
-/// calls for another connection; a named one tries again.
+/// Follows keyspace `id` until its history diverges from the backup. After any other failure, the
+/// follower of a named keyspace retries, while the follower of the default keyspace returns so that
+/// the caller can reconnect.
 pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
     let mut resumes = true;
     loop {
@@ -102,9 +109,9 @@ async fn attempt(
         id,
         name: stored.settings.name.clone(),
         source,
-        progress: Mutex::new(Progress { head: head.revision, ..Progress::default() }),
+        progress: Mutex::new(Progress { server_revision: head.revision, ..Progress::default() }),
         changed: Notify::new(),
-        hurry: Notify::new(),
+        probe_now: Notify::new(),
     };
     follower.check_identity(&head)?;
     if head.revision < stored.revision {
@@ -116,14 +123,14 @@ async fn attempt(
             &stored,
         ));
     }
-    let permit = shared.proofs.acquire().await;
+    let permit = shared.hash_permits.acquire().await;
     let resumed = if resumes { follower.resume(&stored).await? } else { None };
     let watch = match resumed {
         Some(watch) => watch,
         None => follower.begin_chain(&stored, head.revision).await?,
     };
     drop(permit);
-    follower.liveness(|liveness| liveness.is_proving = false);
+    follower.liveness(|liveness| liveness.is_verifying = false);
     biased_select! {
         stop = follower.read(watch) => stop,
         stop = follower.probe() => stop,
@@ -140,33 +147,36 @@ struct Follower<'a> {
     progress: Mutex<Progress>,
     /// Notified whenever `progress` has changed.
     changed: Notify,
-    /// Asks for a probe before its time.
-    hurry: Notify,
+    /// Wakes the probe loop before its interval has elapsed.
+    probe_now: Notify,
 }
 
 #[derive(Default)]
 struct Progress {
     chain: u64,
-    /// The newest revision that is recorded, and the chain's digest there.
+    /// The newest recorded revision. `digest` is the chain's digest at this revision.
     revision: i64,
     digest: u64,
     /// The newest revision that the server is known to have.
-    head: i64,
-    /// The newest base of this chain that is recorded.
+    server_revision: i64,
+    /// The newest recorded base of this chain.
     base: Option<Base>,
-    /// A base that waits for the next probe to record it.
+    /// A base that has been uploaded but not recorded. The next probe records it.
     uploaded: Option<Uploaded>,
     is_taking_base: bool,
-    /// With etcd's API, users are only found in bases: the server's version of them, and the newest base's.
+    /// Version of the users on the server, or `None` before the first probe. With etcd's API, users
+    /// can be read only from a base, so a new base is due when this differs from
+    /// `base_users_version`.
     users_version: Option<u64>,
     base_users_version: u64,
     anchor: Option<Anchor>,
     is_anchor_due: bool,
     /// The server's compact revision when the anchor was taken.
     compact_revision: i64,
-    /// The leases of the last probe that listed them.
+    /// TTL in seconds, by lease ID, from the last probe that listed the leases.
     leases: Arc<BTreeMap<i64, i64>>,
-    /// Leases first seen in a change after that, with their TTL and the last revision that mentions them.
+    /// Leases that appeared in a change but not in `leases`. Maps each ID to its TTL and the last
+    /// revision that refers to it.
     new_leases: BTreeMap<i64, (i64, i64)>,
 }
 
@@ -206,7 +216,7 @@ impl Follower<'_> {
         self.shared.journal(|journal, _| journal.liveness.len() > ALWAYS_WATCHED_MAX)
     }
 
-    fn is_one_of_many(&self) -> bool {
+    fn may_go_idle(&self) -> bool {
         self.id != DEFAULT && self.has_many_keyspaces()
     }
 
@@ -214,15 +224,15 @@ impl Follower<'_> {
         let clock = &*self.shared.clock;
         loop {
             self.shared.wait_for_buffer_space().await;
-            let expected = self.get(|progress| progress.head);
-            match until(clock, clock.now() + SILENCE, watch.next()).await {
+            let expected = self.get(|progress| progress.server_revision);
+            match until(clock, clock.now() + WATCH_IDLE_TIMEOUT, watch.next()).await {
                 Some(batch) => self.record(batch?.ok_or(Stop::Compacted)?).await?,
                 None if self.get(|progress| progress.revision) < expected => {
                     return Err(Stop::Failed("the watch stopped delivering events".to_string()));
                 }
-                None if self.is_one_of_many() => {
+                None if self.may_go_idle() => {
                     drop(watch);
-                    self.wait(|progress| progress.head > progress.revision).await;
+                    self.wait(|progress| progress.server_revision > progress.revision).await;
                     watch = self.source.watch(self.get(|progress| progress.revision) + 1).await?;
                 }
                 None => {}
@@ -256,7 +266,8 @@ impl Follower<'_> {
                     if let Some((_, mentioned)) = progress.new_leases.get_mut(&id) {
                         *mentioned = revision;
                     } else if unknown.contains(&id) {
-                        // A lease that has already ended also ends at once in a restored cluster.
+                        // A lease that no longer exists gets a TTL of 1 s, so that it also expires
+                        // promptly in a restored cluster.
                         let ttl = ttls.get(&id).copied().unwrap_or(1);
                         progress.new_leases.insert(id, (ttl, revision));
                         change.leases.insert(id, ttl);
@@ -279,12 +290,13 @@ impl Follower<'_> {
         loop {
             shared.wait_for_buffer_space().await;
             let finishing = shared.finishing.notified();
-            // Taken before the probe, which then shows that the snapshot was of this very keyspace.
+            // Take the uploaded base before probing. The probe then verifies that the snapshot came
+            // from this keyspace, and not from another one with the same name.
             let uploaded = lock(&self.progress).uploaded.take();
             let (began, is_last) = (clock.now(), shared.is_finishing());
-            let is_one_of_many = self.is_one_of_many();
-            known.details = is_last || is_one_of_many || uploaded.is_some() || began >= details_due;
-            if is_last || !is_one_of_many || uploaded.is_some() {
+            let may_go_idle = self.may_go_idle();
+            known.details = is_last || may_go_idle || uploaded.is_some() || began >= details_due;
+            if is_last || !may_go_idle || uploaded.is_some() {
                 known.applied_index = 0;
             }
             self.get(|progress| {
@@ -303,26 +315,26 @@ impl Follower<'_> {
                 }
                 self.update(|progress| progress.users_version = Some(poller.version));
             }
-            if self.source.protocol == Protocol::Frozen && probe.revision != self.get(|it| it.head)
+            if self.source.protocol == Protocol::Frozen && probe.revision != self.get(|it| it.server_revision)
             {
                 return Err(Stop::Compacted);
             }
-            let head = self.update(|progress| {
+            let server_revision = self.update(|progress| {
                 let compared = progress.anchor.map(|_| progress.compact_revision);
                 progress.is_anchor_due |=
                     probe.is_compacted && compared == Some(known.compact_revision);
-                progress.head = progress.head.max(probe.revision);
-                progress.head
+                progress.server_revision = progress.server_revision.max(probe.revision);
+                progress.server_revision
             });
-            self.wait(|progress| progress.revision >= head).await;
+            self.wait(|progress| progress.revision >= server_revision).await;
             if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
                 known.applied_index = probe.applied_index;
                 known.users_version =
                     probe.users.as_ref().map_or(known.users_version, |it| it.version);
                 known.leases_digest = probe.leases.as_ref().map_or(known.leases_digest, |it| it.0);
-                let answers = Answers { began, is_last, probe, catalogue, uploaded };
+                let results = ProbeResults { began, is_last, probe, catalogue, uploaded };
                 self.update(|progress| {
-                    shared.journal(|journal, now| self.commit(answers, progress, journal, now));
+                    shared.journal(|journal, now| self.commit(results, progress, journal, now));
                 });
                 if self.id == DEFAULT {
                     shared.catalogue_changed.notify_one();
@@ -332,15 +344,15 @@ impl Follower<'_> {
                 if self.has_many_keyspaces() { DETAILS_INTERVAL } else { PROBE_INTERVAL };
             biased_select! {
                 () = finishing => {},
-                () = self.hurry.notified() => {},
+                () = self.probe_now.notified() => {},
                 () = clock.sleep_until(began + interval) => {},
             }
         }
     }
 
-    /// Records the outcome of a probe, all at one time.
-    fn commit(&self, answers: Answers, progress: &mut Progress, journal: &mut Journal, now: Now) {
-        let Answers { began, is_last, mut probe, catalogue, uploaded } = answers;
+    /// Records all results of a probe in the journal, with a single timestamp.
+    fn commit(&self, results: ProbeResults, progress: &mut Progress, journal: &mut Journal, now: Now) {
+        let ProbeResults { began, is_last, mut probe, catalogue, uploaded } = results;
         let id = self.id;
         let Some(stored) = journal.state.keyspaces.get(&id) else { return };
         let mut entries = Vec::new();
@@ -396,7 +408,7 @@ impl Follower<'_> {
         let options = &self.shared.options;
         let (age, is_own) = (
             self.shared.clock.wall_ms().abs_diff(base.time_ms),
-            lock(&self.shared.based).contains(&self.id),
+            lock(&self.shared.snapshotted).contains(&self.id),
         );
         let is_old = match (is_own, options.once) {
             (true, true) => false,
@@ -415,12 +427,12 @@ impl Follower<'_> {
             self.update(|progress| progress.is_taking_base = true);
             match self.take_base().await {
                 Ok(uploaded) => {
-                    lock(&self.shared.based).insert(self.id);
+                    lock(&self.shared.snapshotted).insert(self.id);
                     self.update(|progress| progress.uploaded = Some(uploaded));
-                    self.hurry.notify_one();
+                    self.probe_now.notify_one();
                     delay = RETRY_INTERVAL;
                 }
-                // The changes go on meanwhile.
+                // Retry with backoff. The other loops keep recording changes in the meantime.
                 Err(Stop::Failed(why)) if !self.shared.options.once => {
                     if self.get(|progress| progress.base.is_some()) {
                         let name = &self.name;
@@ -441,7 +453,7 @@ impl Follower<'_> {
 
     async fn take_base(&self) -> Result<Uploaded, Stop> {
         let shared = self.shared;
-        let _permit = shared.uploads.acquire().await;
+        let _permit = shared.upload_permits.acquire().await;
         let (chain, recorded, users_version) =
             self.get(|it| (it.chain, it.revision, it.users_version));
         let (history, sequence) = shared.journal(|it, _| (it.history.clone(), it.sequence));
@@ -460,23 +472,25 @@ impl Follower<'_> {
             ));
         }
         let base = Base { sequence, revision: meta.revision, time_ms, chain };
-        let name = Name::Base { keyspace: self.id, base }.within(&history);
+        let name = Name::Base { keyspace: self.id, base }.object_name(&history);
         shared.location.upload_base(&name, &file).await?;
-        self.update(|progress| progress.head = progress.head.max(base.revision));
+        self.update(|progress| progress.server_revision = progress.server_revision.max(base.revision));
         Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
     }
 }
 
-struct Answers {
+/// The results of one iteration of the probe loop.
+struct ProbeResults {
     began: Mono,
-    /// The probe began after the process was asked to finish.
+    /// Whether the probe started after the backup process was asked to stop.
     is_last: bool,
     probe: Probe,
     catalogue: Option<BTreeMap<u64, Settings>>,
     uploaded: Option<Uploaded>,
 }
 
-/// How the stored leases differ from those listed at revision `listed`, and those that later changes use.
+/// Returns the entry that brings the stored leases up to date, or `None` if nothing changed. The
+/// current leases are those listed at revision `listed`, plus those that later changes refer to.
 fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
     progress.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
     let mut current = BTreeMap::clone(&progress.leases);

@@ -1,6 +1,6 @@
-//! The objects of format 2: their names, and the protobuf messages in them.
+//! Backup format 2: the object names, and the protobuf messages that the objects contain.
 //!
-//! docs/reference/formats.md describes the format. Field numbers are stored and must not change.
+//! docs/reference/formats.md describes the format. Field numbers are persisted and must not change.
 
 use crate::api::proto::mvccpb::{Event, KeyValue};
 use crate::api::proto::quorate::KeyspaceRow;
@@ -12,10 +12,11 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 
 pub const FORMAT: u32 = 2;
-/// The ID that stands for the default keyspace. A named keyspace has the cluster ID that its clients see.
+/// Keyspace ID of the default keyspace. A named keyspace's ID is the cluster ID that its clients
+/// see.
 pub const DEFAULT: u64 = 0;
 
-/// What one backup process recorded during a span of time.
+/// The records that one backup process made during a span of time.
 #[derive(Clone, PartialEq, Message)]
 pub struct Segment {
     #[prost(uint32, tag = "1")]
@@ -23,30 +24,30 @@ pub struct Segment {
     /// The object's own file name, so that a renamed or swapped object is detected.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// The state before the first record.
+    /// The state before the first record. Only some segments have a checkpoint.
     #[prost(message, optional, tag = "3")]
     pub checkpoint: Option<State>,
-    /// In the order of their times.
+    /// The records, sorted by time.
     #[prost(message, repeated, tag = "4")]
     pub records: Vec<Record>,
 }
 
-/// Extends a run's coverage while there is nothing to record.
+/// An object that extends a run's covered time while there are no changes to record.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
-    /// Of the run's newest segment.
+    /// Sequence number of the run's newest segment.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
     pub until_ms: u64,
 }
 
-/// Everything that the backup knows about the cluster at one moment, except for the keys.
+/// The backup's metadata about the cluster at one moment: everything except the keys and values.
 #[derive(Clone, PartialEq, Message)]
 pub struct State {
     #[prost(btree_map = "uint64, message", tag = "1")]
     pub keyspaces: BTreeMap<u64, KeyspaceState>,
-    /// Fingerprints of the members' data directories; empty if the server has none.
+    /// Fingerprints of the members' data directories. Empty if the server does not report them.
     #[prost(uint64, repeated, tag = "2")]
     pub members: Vec<u64>,
 }
@@ -55,7 +56,7 @@ pub struct State {
 pub struct KeyspaceState {
     #[prost(message, required, tag = "1")]
     pub settings: Settings,
-    /// Absent until the first snapshot has been uploaded.
+    /// The newest base snapshot, or `None` until the first snapshot has been uploaded.
     #[prost(message, optional, tag = "2")]
     pub base: Option<Base>,
     #[prost(int64, tag = "3")]
@@ -63,12 +64,13 @@ pub struct KeyspaceState {
     /// The wrapping sum of `Change::digest` over the chain.
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
-    /// No segment after this one has a change that is needed to reach `revision`.
+    /// Sequence number of the last segment that may hold a change needed to reach `revision`.
     #[prost(uint64, tag = "5")]
     pub last_sequence: u64,
     #[prost(message, optional, tag = "6")]
     pub anchor: Option<Anchor>,
-    /// A recent put, with the checksum of its value in place of the value.
+    /// A recent put, with the value replaced by its checksum. Used to detect divergence when the
+    /// anchor cannot be verified.
     #[prost(message, optional, tag = "7")]
     pub witness: Option<KeyValue>,
     #[prost(message, required, tag = "8")]
@@ -76,7 +78,7 @@ pub struct KeyspaceState {
     /// TTL in seconds, by lease ID.
     #[prost(btree_map = "int64, int64", tag = "9")]
     pub leases: BTreeMap<i64, i64>,
-    /// Present while the keyspace is not covered.
+    /// Set while the keyspace is not covered by the backup.
     #[prost(message, optional, tag = "10")]
     pub stall: Option<Stall>,
 }
@@ -90,30 +92,32 @@ pub struct Settings {
     /// A `KeyspacePhase`.
     #[prost(int32, tag = "3")]
     pub phase: i32,
-    /// In the order of `types::keyspace::Limit`.
+    /// The keyspace's limits, in the order of `types::keyspace::Limit`.
     #[prost(uint64, repeated, tag = "4")]
     pub limits: Vec<u64>,
-    /// 0 means a replica on every member.
+    /// Replication factor. 0 means a replica on every member.
     #[prost(uint64, tag = "5")]
     pub replicas: u64,
 }
 
-/// A snapshot of one keyspace.
+/// Identifies a base snapshot of one keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Base {
-    /// No segment before this one has a change that is newer than the snapshot.
+    /// Sequence number of the first segment that may hold a change newer than the snapshot.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(int64, tag = "2")]
     pub revision: i64,
     #[prost(uint64, tag = "3")]
     pub time_ms: u64,
-    /// A random number shared by bases and changes that are proven to be of one unbroken history.
+    /// Random ID of the chain. Bases and changes share an ID only if they are verified to form one
+    /// unbroken sequence of revisions.
     #[prost(fixed64, tag = "4")]
     pub chain: u64,
 }
 
-/// The server's HashKV at a revision, kept to prove later that the server still has the same history.
+/// The server's HashKV result at one revision. A later connection compares it with the server's
+/// hash to verify that the server still has the same revisions.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Anchor {
     #[prost(int64, tag = "1")]
@@ -122,24 +126,24 @@ pub struct Anchor {
     pub compact_revision: i64,
     #[prost(fixed32, tag = "3")]
     pub hash: u32,
-    /// `KeyspaceState::digest` at that revision.
+    /// The value of `KeyspaceState::digest` at `revision`.
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Users {
-    /// Changes whenever users, roles or the auth switch do.
+    /// A number that changes whenever users or roles change, or auth is enabled or disabled.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// `AuthState::rows`.
+    /// The auth state, as returned by `AuthState::rows`.
     #[prost(message, repeated, tag = "2")]
     pub rows: Vec<KeyspaceRow>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Stall {
-    /// When the keyspace was last known to be current.
+    /// The last time at which the backup of the keyspace was known to be up to date.
     #[prost(uint64, tag = "1")]
     pub since_ms: u64,
     #[prost(string, tag = "2")]
@@ -160,7 +164,7 @@ pub struct Record {
 pub enum Entry {
     #[prost(message, tag = "3")]
     Change(Change),
-    /// The keyspace was created or changed.
+    /// The keyspace was created, or its settings changed.
     #[prost(message, tag = "4")]
     Settings(Settings),
     #[prost(message, tag = "5")]
@@ -181,7 +185,7 @@ pub enum Entry {
     Members(Members),
 }
 
-/// One revision.
+/// The events of one revision.
 #[derive(Clone, PartialEq, Message)]
 pub struct Change {
     #[prost(fixed64, tag = "1")]
@@ -190,7 +194,7 @@ pub struct Change {
     pub revision: i64,
     #[prost(message, repeated, tag = "3")]
     pub events: Vec<Event>,
-    /// TTLs of the leases that these events are the first to mention.
+    /// TTL in seconds, by lease ID, of each lease that first appears in these events.
     #[prost(btree_map = "int64, int64", tag = "4")]
     pub leases: BTreeMap<i64, i64>,
 }
@@ -199,14 +203,15 @@ pub struct Change {
 pub struct NewBase {
     #[prost(message, required, tag = "1")]
     pub base: Base,
-    /// The newest revision recorded in the base's chain, and the digest there.
+    /// The newest revision recorded in the base's chain. `digest` is the chain's digest at this
+    /// revision.
     #[prost(int64, tag = "2")]
     pub revision: i64,
     #[prost(fixed64, tag = "3")]
     pub digest: u64,
     #[prost(message, optional, tag = "4")]
     pub witness: Option<KeyValue>,
-    /// The newest revision that can be reached from the previous base.
+    /// The newest revision that can be restored from the previous base.
     #[prost(int64, tag = "5")]
     pub previous_revision: i64,
 }
@@ -226,7 +231,8 @@ pub struct Members {
 }
 
 impl Entry {
-    /// Whether the entry changes which keyspaces can be restored, or from which base.
+    /// Returns whether the entry changes which keyspaces can be restored, or which base they are
+    /// restored from.
     pub fn is_transition(&self) -> bool {
         use Entry::{Base, Covered, Removed, Settings, Stalled};
         matches!(self, Settings(_) | Removed(()) | Base(_) | Stalled(_) | Covered(()))
@@ -241,17 +247,19 @@ pub fn compress(message: &impl Message) -> Bytes {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentName {
-    /// Consecutive within a run. A run begins after the highest number in its history.
+    /// Sequence number, consecutive within a run. A new run starts after the highest number in its
+    /// history.
     pub sequence: u64,
     pub run: u64,
     pub from_ms: u64,
     pub until_ms: u64,
     pub has_checkpoint: bool,
-    /// Lets `timeline` skip the segments that only hold changes.
+    /// Whether any record satisfies `Entry::is_transition`. `timeline` skips the segments that have
+    /// no such record.
     pub has_transitions: bool,
 }
 
-/// A file name within a history. Format 1 readers recognise none of these.
+/// The parsed file name of an object in a history. Format 1 readers recognise none of these names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Name {
     Segment(SegmentName),
@@ -262,7 +270,7 @@ pub enum Name {
     Heartbeat {
         run: u64,
     },
-    /// States before this time may have been pruned.
+    /// A marker that states before `time_ms` may have been pruned.
     Horizon {
         time_ms: u64,
     },
@@ -270,7 +278,8 @@ pub enum Name {
 
 impl Name {
     pub fn parse(file: &str) -> Option<Name> {
-        // The bound keeps arithmetic on sequence numbers, times and revisions from overflowing.
+        // The limit of 2^62 keeps arithmetic on sequence numbers, times and revisions from
+        // overflowing.
         let id = |text: &str| u64::from_str_radix(text, 16).ok();
         let number = |text: &str| id(text).filter(|number| *number < 1 << 62);
         let name = match file.split('.').collect::<Vec<_>>()[..] {
@@ -313,7 +322,8 @@ impl Name {
         }
     }
 
-    pub fn within(&self, history: &str) -> String {
+    /// Returns the full object name, `<history>/<file>`.
+    pub fn object_name(&self, history: &str) -> String {
         format!("{history}/{}", self.file())
     }
 }

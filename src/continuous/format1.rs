@@ -1,7 +1,7 @@
-//! Backups in format 1, which this version reads but does not write.
+//! Backup format 1, which this version reads but does not write.
 //!
-//! They hold snapshots of a member, and the changes of the default keyspace only. They do not record which times
-//! they cover.
+//! A format 1 backup holds snapshots of one member, and the changes of the default keyspace only.
+//! It does not record which times it covers.
 
 use super::format::{DEFAULT, KeyspaceState, State};
 use super::history::History;
@@ -14,14 +14,15 @@ use crate::api::proto::mvccpb::{Event, KeyValue};
 use crate::backup::{Change, Changes};
 use prost::Message as _;
 
-/// `<revision>.<time>.<users>.base.gz` or `<first>-<last>.<time>.changes.gz`.
+/// A format 1 object, named `<revision>.<time>.<users>.base.gz` or
+/// `<first>-<last>.<time>.changes.gz`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
-    /// The first and the last revision; the same for a base.
+    /// The first revision in the object. For a base, `first` equals `last`.
     pub first: i64,
     pub last: i64,
     pub is_base: bool,
-    /// Seconds since 1970.
+    /// The time in the object name, in seconds since the Unix epoch.
     time: i64,
     pub bytes: u64,
     pub file: String,
@@ -45,12 +46,12 @@ impl Object {
         self.time as u64 * 1000
     }
 
-    pub fn within(&self, history: &History) -> String {
+    pub fn object_name(&self, history: &History) -> String {
         format!("{}/{}", history.name, self.file)
     }
 
     pub async fn changes(&self, location: &Location, history: &History) -> Result<Changes, Error> {
-        let name = self.within(history);
+        let name = self.object_name(history);
         let changes = Changes::decode(&location.read(&name).await?);
         let changes = changes.map_err(|error| Error::damaged(&name, error))?;
         if !changes.changes.iter().map(|change| change.revision).eq(self.first..=self.last) {
@@ -67,7 +68,7 @@ impl Object {
 pub struct Chain<'a> {
     pub base: &'a Object,
     pub after: Vec<&'a Object>,
-    /// The first revision that is missing although later changes before the next base exist.
+    /// The first missing revision, if the backup has later changes that precede the next base.
     pub gap: Option<i64>,
 }
 
@@ -76,7 +77,7 @@ impl Chain<'_> {
         self.after.last().unwrap_or(&self.base)
     }
 
-    pub fn check_whole(&self) -> Result<(), Error> {
+    pub fn check_no_gap(&self) -> Result<(), Error> {
         let missing = |gap| {
             Error::Damaged(format!(
                 "revision {gap} is missing from the backup, although later revisions are present"
@@ -86,7 +87,7 @@ impl Chain<'_> {
     }
 }
 
-/// One chain for each base, oldest first. `objects` must be sorted.
+/// Returns one chain per base, oldest first. `objects` must be sorted.
 pub fn chains(objects: &[Object]) -> Vec<Chain<'_>> {
     let bases: Vec<&Object> = objects.iter().filter(|object| object.is_base).collect();
     let mut chains = Vec::new();
@@ -106,14 +107,15 @@ pub fn chains(objects: &[Object]) -> Vec<Chain<'_>> {
     chains
 }
 
-/// The chain that a target is restored from.
+/// Returns the chain from which `target` is restored.
 pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let mut chains = chains(objects);
     let describe = |it: &Object| format!("{} (revision {})", format_time(it.time_ms()), it.last);
     let at = match target {
         Target::Latest => chains.len().checked_sub(1),
         Target::Revision(revision) => chains.iter().rposition(|chain| chain.base.last <= revision),
-        // A base may hold what happened during the second in its name.
+        // A base's name gives only the second, so the base may contain writes up to the end of that
+        // second.
         Target::Time { until_ms, .. } => {
             chains.iter().rposition(|it| it.base.time_ms() + 999 < until_ms)
         }
@@ -130,20 +132,21 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let chain = chains.swap_remove(at);
     let last = chain.last();
     match target {
-        Target::Latest => chain.check_whole()?,
+        Target::Latest => chain.check_no_gap()?,
         Target::Revision(revision) if revision > last.last => {
-            chain.check_whole()?;
+            chain.check_no_gap()?;
             return Err(Error::Refused(format!(
                 "revision {revision} is not in the backup: the closest stored revision before it \
                  is {}",
                 last.last
             )));
         }
-        // Unless the next base has the same revision, unknown changes may have followed the last known one.
+        // Unrecorded changes may have followed the last recorded change, unless the next base has
+        // the same revision.
         Target::Time { from_ms, .. }
             if from_ms > last.time_ms() + 999 && next.is_none_or(|next| next.last > last.last) =>
         {
-            chain.check_whole()?;
+            chain.check_no_gap()?;
             let after = next.map(|next| format!(" and {}", describe(next))).unwrap_or_default();
             return Err(Error::Refused(format!(
                 "{} is not covered by the backup; the nearest times that are covered: {}{after}",
@@ -166,7 +169,8 @@ pub fn convert(change: &Change) -> Option<super::format::Change> {
     Some(super::format::Change { revision: change.revision, events, ..Default::default() })
 }
 
-/// What a backup process can check before it adds to a history of format 1.
+/// Returns the state from which a backup process continues a format 1 history: the default
+/// keyspace's last revision, and a recent put for detecting divergence.
 pub async fn state_to_continue(location: &Location, history: &History) -> Result<State, Error> {
     let mut state = State::default();
     let Some(chain) = chains(&history.format1).pop() else { return Ok(state) };
@@ -180,7 +184,7 @@ pub async fn state_to_continue(location: &Location, history: &History) -> Result
         }
     }
     if put.is_none() {
-        let file = location.download_base(&chain.base.within(history), chain.base.last).await?;
+        let file = location.download_base(&chain.base.object_name(history), chain.base.last).await?;
         put = base::newest_put(&base::open(&file)?)?;
     }
     let default = KeyspaceState { revision: chain.last().last, witness: put, ..Default::default() };
@@ -188,7 +192,8 @@ pub async fn state_to_continue(location: &Location, history: &History) -> Result
     Ok(state)
 }
 
-/// The files that no state after the horizon needs, bases first.
+/// Returns the files that are not needed to restore any state after `horizon_ms`, bases first. If
+/// `is_replaced` is set, returns all files.
 pub fn expired(objects: &[Object], horizon_ms: u64, is_replaced: bool) -> Vec<String> {
     let bases = objects.iter().filter(|it| it.is_base && it.time_ms() <= horizon_ms);
     let needed =

@@ -1,4 +1,4 @@
-//! The objects of a location, grouped into histories and runs, and the replay of their records.
+//! Groups a backup's objects into histories and runs, and replays their records.
 
 use super::format::{Base, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, State};
 use super::store::Location;
@@ -6,14 +6,14 @@ use super::{Error, format1};
 use prost::Message as _;
 use std::collections::BTreeMap;
 
-/// The backups of one cluster for as long as its revisions only grew.
+/// The backup of one cluster over a period in which its revisions only increased.
 #[derive(Debug, Default)]
 pub struct History {
-    /// `<cluster ID>-<seconds since 1970>`, both in hexadecimal.
+    /// The directory name, `<cluster ID>-<seconds since the Unix epoch>`, both in hexadecimal.
     pub name: String,
-    /// Oldest first. The last one has the newest state.
+    /// The runs, oldest first. The last run has the newest state.
     pub runs: Vec<Run>,
-    /// Sizes by keyspace and base.
+    /// Size in bytes of each base object, by keyspace ID and base.
     pub bases: BTreeMap<(u64, Base), u64>,
     pub heartbeats: Vec<u64>,
     pub horizons: Vec<u64>,
@@ -24,14 +24,15 @@ pub struct History {
 #[derive(Debug, Default)]
 pub struct Run {
     pub id: u64,
-    /// With their sizes, ascending; never empty.
+    /// Name and size in bytes of each segment, in ascending order. Never empty.
     pub segments: Vec<(SegmentName, u64)>,
-    /// The end of the newest segment, or of the heartbeat after it.
+    /// The end time of the newest segment, or of the heartbeat that extends it.
     pub until_ms: u64,
-    /// The first segment that has not expired, or `None` if the whole run has. Earlier segments are only kept
-    /// for the changes in them.
+    /// Index of the first segment that has not expired, or `None` if the whole run has expired.
+    /// Earlier segments are kept only because later states need their changes.
     pub start: Option<usize>,
-    /// Why the end of the run cannot be trusted.
+    /// Set if the end of the run is unreliable, because its heartbeat is damaged or its newest
+    /// segments are missing.
     pub problem: Option<String>,
 }
 
@@ -44,18 +45,19 @@ impl Run {
         self.segments.len() - 1
     }
 
-    /// The indexes of the segments that have not expired.
+    /// Returns the indexes of the segments that have not expired.
     pub fn retained(&self) -> std::ops::Range<usize> {
         self.start.unwrap_or(self.segments.len())..self.segments.len()
     }
 
-    /// Whether no segment is missing between this one and the one before it.
+    /// Returns whether segment `index` directly follows segment `index - 1`, with no sequence
+    /// number missing.
     pub fn is_consecutive(&self, index: usize) -> bool {
         index > 0 && self.segment(index - 1).sequence + 1 == self.segment(index).sequence
     }
 }
 
-/// All histories, oldest first. Objects with other names are ignored.
+/// Lists all histories at `location`, oldest first. Ignores objects with unrecognised names.
 pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
     let objects = location.store.list().await;
     let objects = objects.map_err(|why| Error::Store(format!("cannot list the backup: {why}")))?;
@@ -91,14 +93,15 @@ pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
             (run.id, run.until_ms) = (id, run.segment(run.last()).until_ms);
             history.runs.push(run);
         }
-        history.arrange();
+        history.sort_and_mark_expired();
         all.push(history);
     }
-    all.sort_by_key(History::began);
+    all.sort_by_key(History::start_secs);
     Ok(all)
 }
 
-/// The cluster ID and the second in a history's name, which may be below other directories.
+/// Parses the cluster ID and the start time in seconds from a history's name, which may include
+/// parent directories.
 fn split_name(name: &str) -> Option<(u64, u64)> {
     let (cluster, time) = name.rsplit('/').next()?.split_once('-')?;
     let time = u64::from_str_radix(time, 16).ok().filter(|time| *time < 1 << 50)?;
@@ -110,8 +113,8 @@ impl History {
         split_name(&self.name).map_or(0, |(cluster, _)| cluster)
     }
 
-    /// Seconds since 1970.
-    pub fn began(&self) -> u64 {
+    /// Returns the history's start time in seconds since the Unix epoch.
+    pub fn start_secs(&self) -> u64 {
         split_name(&self.name).map_or(0, |(_, time)| time)
     }
 
@@ -120,7 +123,8 @@ impl History {
         self.runs.iter().map(|run| run.until_ms).chain(old).max().unwrap_or(0)
     }
 
-    /// Whether a base has been uploaded and a segment written: before that there is nothing to restore.
+    /// Returns whether the history has anything to restore: a base and a segment, or a format 1
+    /// base.
     pub fn has_base(&self) -> bool {
         !self.bases.is_empty() && !self.runs.is_empty() || self.format1.iter().any(|it| it.is_base)
     }
@@ -131,10 +135,10 @@ impl History {
         all
     }
 
-    /// Orders the runs, and marks what has expired.
-    pub fn arrange(&mut self) {
-        // A run that began after another one's last segment is newer, whatever the clocks said. Only runs that
-        // overlap are compared by time.
+    /// Sorts the runs, and sets each `Run::start` from the newest horizon.
+    pub fn sort_and_mark_expired(&mut self) {
+        // Order by sequence number, which does not depend on clocks: a run that started after
+        // another run's last segment is newer. Only overlapping runs are ordered by time.
         let newest_start = self.runs.iter().map(|run| run.segment(0).sequence).max().unwrap_or(0);
         let order = |run: &Run| (run.segment(run.last()).sequence, run.id);
         self.runs.sort_by_key(order);
@@ -150,14 +154,14 @@ impl History {
         }
     }
 
-    /// Extends the runs by their heartbeats.
+    /// Reads the heartbeat objects, and extends each run's end time to that of its heartbeat.
     pub async fn read_heartbeats(&mut self, location: &Location) -> Result<(), Error> {
         for index in 0..self.runs.len() {
             let run = &mut self.runs[index];
             if !self.heartbeats.contains(&run.id) {
                 continue;
             }
-            let name = Name::Heartbeat { run: run.id }.within(&self.name);
+            let name = Name::Heartbeat { run: run.id }.object_name(&self.name);
             let decode = |bytes| Heartbeat::decode(bytes).map_err(|it| Error::damaged(&name, it));
             let heartbeat = match location.read(&name).await.and_then(decode) {
                 Err(Error::Damaged(problem)) => {
@@ -170,7 +174,8 @@ impl History {
             if heartbeat.sequence == last {
                 run.until_ms = run.until_ms.max(heartbeat.until_ms.min(1 << 62));
             } else if heartbeat.sequence > last {
-                // Either the run has written on since the listing, or its newest segments are lost.
+                // Either the run has written more segments since the listing, or its newest
+                // segments are lost. List again to tell which.
                 let again = histories(location).await?;
                 let mut runs =
                     again.iter().filter(|it| it.name == self.name).flat_map(|it| &it.runs);
@@ -180,12 +185,12 @@ impl History {
                 }
             }
         }
-        self.arrange();
+        self.sort_and_mark_expired();
         Ok(())
     }
 
     pub async fn read(&self, location: &Location, name: SegmentName) -> Result<Segment, Error> {
-        let object = Name::Segment(name).within(&self.name);
+        let object = Name::Segment(name).object_name(&self.name);
         let segment = Segment::decode(location.read(&object).await?);
         let segment = segment.map_err(|error| Error::damaged(&object, error))?;
         if segment.format > FORMAT || segment.records.iter().any(|record| record.entry.is_none()) {
@@ -201,7 +206,8 @@ impl History {
         Ok(segment)
     }
 
-    /// The newest segment with a checkpoint from which segment `index` can be replayed.
+    /// Returns the index of the newest segment at or before `index` that has a checkpoint. Fails if
+    /// a segment between the two is missing.
     pub fn checkpoint_before(&self, run: &Run, mut index: usize) -> Result<usize, Error> {
         while !run.segment(index).has_checkpoint {
             if !run.is_consecutive(index) {
@@ -213,7 +219,8 @@ impl History {
         Ok(index)
     }
 
-    /// The state within segment `index`, after the leading records for which `includes` holds.
+    /// Replays from the nearest checkpoint into segment `index`, and returns the state just before
+    /// the first record of that segment for which `includes` is false.
     pub async fn replay(
         &self,
         location: &Location,
@@ -235,7 +242,7 @@ impl History {
         Ok(state)
     }
 
-    /// The newest state, unless the history has only objects of format 1.
+    /// Returns the newest state, or `None` if the history has no format 2 segments.
     pub async fn latest(&self, location: &Location) -> Result<Option<State>, Error> {
         let Some(run) = self.runs.last() else { return Ok(None) };
         self.replay(location, run, run.last(), |_, _| true).await.map(Some)

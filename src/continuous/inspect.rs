@@ -1,10 +1,10 @@
-//! `list` and `verify`. Neither writes to the location.
+//! The read-only operations `list` and `verify`.
 
 use super::format::{Base, DEFAULT, Entry, Name, State};
 use super::history::{History, histories, missing_segment};
 use super::prepared::Prepared;
 use super::restore::{
-    KeyspaceReport, Report, Selection, Target, choose_history, download_format1, nothing_there,
+    KeyspaceReport, Report, Selection, Target, choose_history, download_format1, no_backup_error,
     prepare_in,
 };
 use super::store::Location;
@@ -19,19 +19,21 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryListing {
     pub name: String,
-    /// Of the default keyspace, oldest first.
+    /// The bases of the default keyspace, oldest first.
     pub bases: Vec<BaseListing>,
-    /// The ranges of milliseconds, ends included, in which all keyspaces can be restored. Format 1 has none.
+    /// Inclusive time ranges in which all keyspaces can be restored, in milliseconds since the Unix
+    /// epoch. Empty for format 1.
     pub covered: Vec<(u64, u64)>,
-    /// Those that lasted longer than `TOLERANCE`.
+    /// The outages that lasted longer than `TOLERANCE`.
     pub outages: Vec<Outage>,
-    /// In the newest state, each with the reason if it is not followed at the end.
+    /// The keyspaces in the newest state. A keyspace that is not covered in that state has the
+    /// reason attached.
     pub keyspaces: Vec<(KeyspaceReport, Option<String>)>,
-    /// Why the history could not be read to its end.
+    /// The error, if the history could not be read to its end.
     pub problem: Option<String>,
 }
 
-/// A base of the default keyspace, and what follows it until the next one.
+/// A base of the default keyspace, and the revisions and times that it covers until the next base.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseListing {
     pub format: u32,
@@ -39,11 +41,11 @@ pub struct BaseListing {
     pub last_revision: i64,
     pub from_ms: u64,
     pub until_ms: u64,
-    /// Of all objects written in that time.
+    /// Total size of the objects written in this period.
     pub bytes: u64,
 }
 
-/// All histories, oldest first. An empty location is an error.
+/// Lists all histories, oldest first. Fails if the location contains no backup.
 pub async fn list(location: &Location) -> Result<Vec<HistoryListing>, Error> {
     let mut listings = Vec::new();
     for mut history in histories(location).await?.into_iter().filter(History::has_base) {
@@ -66,7 +68,7 @@ pub async fn list(location: &Location) -> Result<Vec<HistoryListing>, Error> {
         }
         listings.push(listing);
     }
-    if listings.is_empty() { Err(nothing_there()) } else { Ok(listings) }
+    if listings.is_empty() { Err(no_backup_error()) } else { Ok(listings) }
 }
 
 async fn describe(
@@ -127,14 +129,14 @@ async fn describe(
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// Of the restore that was carried out.
+    /// The report of the trial restore.
     pub report: Report,
-    /// How many objects were read for all retained states.
+    /// Number of objects read to check all retained states.
     pub objects: usize,
 }
 
-/// Restores the selected state into the scratch directory, and then checks every other retained state: that its
-/// base can be imported, and that all revisions after that base are there.
+/// Restores the selected state into the scratch directory. Then checks, for every other retained
+/// state, that its base can be imported and that no revision after the base is missing.
 pub async fn verify(location: &Location, selection: &Selection) -> Result<Verified, Error> {
     let history = choose_history(location, selection).await?;
     let prepared = prepare_in(location, &history, selection).await?;
@@ -142,14 +144,14 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
     let report = import(location, prepared)?;
     let mut objects = 0;
     for chain in format1::chains(&history.format1) {
-        chain.check_whole()?;
+        chain.check_no_gap()?;
         let whole = Selection { target: Target::Latest, ..Selection::default() };
         import(location, download_format1(location, &history, &whole, &chain).await?)?;
         objects += 1 + chain.after.len();
     }
     let (needs, segments) = check_segments(location, &history).await?;
     for (&(keyspace, base), need) in &needs {
-        let object = Name::Base { keyspace, base }.within(&history.name);
+        let object = Name::Base { keyspace, base }.object_name(&history.name);
         if !history.bases.contains_key(&(keyspace, base)) {
             return Err(Error::Damaged(format!(
                 "base snapshot {object} of keyspace {need} is missing from the backup"
@@ -186,13 +188,13 @@ fn import(location: &Location, mut prepared: Prepared) -> Result<Report, Error> 
     Ok(prepared.report)
 }
 
-/// Reads all segments. Returns the bases that retained states use, with their keyspaces' names, and the number
-/// of segments.
+/// Reads and validates all segments. Returns the bases that retained states use, each with its
+/// keyspace's name, and the number of segments read.
 async fn check_segments(
     location: &Location,
     history: &History,
 ) -> Result<(BTreeMap<(u64, Base), String>, usize), Error> {
-    // The highest revision that a state needs on each base.
+    // For each base: the keyspace's name, and the highest revision that any retained state needs.
     let mut needs = BTreeMap::<(u64, Base), (String, i64)>::new();
     let mut note = |state: &State, id: u64| {
         if let Some(keyspace) = state.keyspaces.get(&id)
@@ -203,7 +205,7 @@ async fn check_segments(
             need.1 = need.1.max(keyspace.revision);
         }
     };
-    // The ranges of revisions that exist, by keyspace and chain.
+    // The stored revision ranges, by keyspace and chain.
     let mut stored = BTreeMap::<(u64, u64), Vec<(i64, i64)>>::new();
     let mut count = 0;
     for run in &history.runs {
@@ -219,12 +221,13 @@ async fn check_segments(
                 return Err(missing_segment(&history.name, name.sequence.saturating_sub(1)));
             }
             let segment = match history.read(location, *name).await {
-                // It may have been pruned since the listing. If it is needed, its revisions are missed below.
+                // An expired segment may have been pruned since the listing. If it was needed, the
+                // check below reports its revisions as missing.
                 Err(_) if !is_retained => continue,
                 segment => segment?,
             };
             count += 1;
-            let damaged = |what| Error::damaged(&Name::Segment(*name).within(&history.name), what);
+            let damaged = |what| Error::damaged(&Name::Segment(*name).object_name(&history.name), what);
             if let Some(checkpoint) = segment.checkpoint.filter(|_| is_retained) {
                 state = checkpoint;
                 state.keyspaces.keys().for_each(|id| note(&state, *id));

@@ -1,8 +1,10 @@
-//! The backup process's records until they are written: their times, which keyspaces are covered, and their
-//! division into segments. Synchronous; the time is an argument.
+//! Buffers the backup process's records until they are written. The journal timestamps the records,
+//! tracks which keyspaces are covered, and splits the records into segments. It is synchronous, and
+//! takes the time as an argument.
 //!
-//! A keyspace counts as covered for `TOLERANCE` after the start of its last confirmed probe. When that
-//! runs out, a `Stalled` record ends its coverage at the confirmation, or where the written segments end.
+//! A keyspace counts as covered for `TOLERANCE` after the start of its last confirmed probe. When
+//! that period expires, a `Stalled` record ends the coverage. The record is backdated to the
+//! confirmation, but not into a segment that is already sealed.
 
 use super::format::{
     DEFAULT, Entry, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, Settings, Stall, State,
@@ -13,9 +15,10 @@ use crate::types::keyspace::DEFAULT_KEYSPACE;
 use prost::Message as _;
 use std::collections::BTreeMap;
 
-/// Segments between two checkpoints: what a reader replays at most to find a state.
+/// Maximum number of segments between two checkpoints, which limits how many segments a reader
+/// replays to find a state.
 const CHECKPOINT_SEGMENTS: u32 = 64;
-/// Memory that a record or an event takes beyond its encoded size.
+/// Estimated memory overhead of a record or an event, beyond its encoded size.
 const OVERHEAD_BYTES: usize = 256;
 const NOT_RUNNING: &str = "the backup process was not running";
 
@@ -28,84 +31,89 @@ pub struct Now {
 /// The state of a running backup, for metrics.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Status {
-    /// How long the oldest change has waited to be written.
+    /// How long the oldest unwritten record has been waiting.
     pub lag: std::time::Duration,
-    /// When the cluster last answered, in milliseconds since 1970; 0 if it never has.
+    /// When a probe was last confirmed, in milliseconds since the Unix epoch, or 0 if none has
+    /// been.
     pub alive_ms: u64,
-    /// The newest time written at which all keyspaces were covered; 0 if this process has written none.
+    /// The newest time at which all keyspaces are covered by the written objects, or 0 if this
+    /// process has not written such a time.
     pub covered_ms: u64,
     pub prune_failures: u64,
-    /// The default keyspace first.
+    /// The status of each keyspace, starting with the default keyspace.
     pub keyspaces: Vec<KeyspaceStatus>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceStatus {
     pub name: String,
-    /// The newest revision that is written and can be restored; 0 before the first base.
+    /// The newest revision that has been written and can be restored, or 0 before the first base.
     pub revision: i64,
-    /// Why the keyspace is not covered at present.
+    /// The reason, if the keyspace is currently not covered.
     pub problem: Option<String>,
 }
 
-/// What is known about a keyspace's follower, and is not stored.
+/// In-memory status of a keyspace's follower. It is not written to the backup.
 #[derive(Debug, Default)]
 pub struct Liveness {
-    /// When the last confirmed probe began.
+    /// When the last confirmed probe started.
     pub probed: Mono,
-    /// When it was confirmed.
+    /// When the last probe was confirmed, in milliseconds since the Unix epoch.
     pub confirmed_ms: u64,
     pub problem: Option<String>,
     /// Failed attempts since the last confirmation.
     pub failures: u32,
-    /// Everything that was asked of the keyspace before the process ends has been recorded.
+    /// Whether the follower has recorded everything that it must record before the process exits.
     pub is_finished: bool,
-    /// Its continuity with the stored history is still being checked.
-    pub is_proving: bool,
-    /// `Base::sequence` of the base that a new chain is waiting for.
+    /// Whether the follower is still verifying that the keyspace continues the stored history.
+    pub is_verifying: bool,
+    /// `Base::sequence` of the base that is being uploaded. Pruning keeps the segments from this
+    /// number on.
     pub uploading_from: Option<u64>,
 }
 
-/// A segment that waits to be written.
-pub struct Cut {
+/// A completed segment that is waiting to be written.
+pub struct SealedSegment {
     pub object: String,
     pub segment: Segment,
     pub bytes: usize,
-    /// When its oldest record was made.
+    /// When the segment's oldest record was created.
     pub since: Mono,
     pub revisions: BTreeMap<u64, i64>,
     pub covered_ms: Option<u64>,
-    /// Its checkpoint names a new base, so older objects may have expired.
+    /// Whether the segment's checkpoint refers to a new base, in which case older objects may have
+    /// expired.
     pub allows_pruning: bool,
 }
 
 pub struct Journal {
     pub history: String,
     pub cluster_id: u64,
-    /// With all pending records applied.
+    /// The current state, with all pending records applied.
     pub state: State,
     pub liveness: BTreeMap<u64, Liveness>,
-    /// Of the segment that the pending records will go into.
+    /// Sequence number of the segment that will hold the pending records.
     pub sequence: u64,
     pub pending_bytes: usize,
     pub pending_since: Option<Mono>,
-    /// The pending records make something restorable, so they should not wait for the lag.
+    /// Whether the pending records make a keyspace restorable, and so should be written without
+    /// waiting for `Options::lag`.
     pub is_urgent: bool,
-    /// Messages for the log.
+    /// Messages waiting to be logged.
     pub messages: Vec<String>,
     run: u64,
     pending: Vec<Record>,
     checkpoint: Option<State>,
     follows_base: bool,
     since_checkpoint: u32,
-    /// Where the next segment begins.
+    /// Start time of the next segment.
     from_ms: u64,
-    /// The newest time given to anything. Times within a run never decrease.
+    /// The newest timestamp issued. Timestamps within a run never decrease.
     newest_ms: u64,
 }
 
 impl Journal {
-    /// Begins a run after `state`, which was current at `until_ms`.
+    /// Starts a run that continues from `state`, which was up to date at `until_ms`.
     pub fn new(
         (history, cluster_id): (String, u64),
         (mut state, until_ms): (State, u64),
@@ -146,12 +154,14 @@ impl Journal {
         self.newest_ms
     }
 
-    /// Whether the wall clock has been set back too far for this run's times to follow it.
+    /// Returns whether the wall clock has been set back so far that this run's timestamps, which
+    /// cannot decrease, are more than half of `TOLERANCE` ahead of it.
     pub fn is_ahead_of(&self, now: Now) -> bool {
         self.newest_ms > now.wall_ms + millis(TOLERANCE) / 2
     }
 
-    /// Continues as a new run, whose times may overlap this one's. There must be no pending records.
+    /// Starts a new run, whose times may overlap those of the current run. There must be no pending
+    /// records.
     pub fn restart(&mut self, run: u64, now: Now) {
         assert!(self.pending.is_empty(), "records of one run went into another");
         (self.run, self.checkpoint) = (run, Some(self.state.clone()));
@@ -176,7 +186,8 @@ impl Journal {
         self.pending.push(record);
     }
 
-    /// Records the named keyspaces that the cluster had when a probe began at `probed`.
+    /// Records the creation, change and removal of named keyspaces. `listed` is the list returned
+    /// by the probe that started at `probed`.
     pub fn set_catalogue(&mut self, listed: BTreeMap<u64, Settings>, probed: Mono, now: Now) {
         let known = self.state.keyspaces.keys().copied();
         let gone: Vec<u64> =
@@ -185,7 +196,8 @@ impl Journal {
             self.liveness.remove(&id);
             self.record(id, Entry::Removed(()), now);
         }
-        // A new keyspace can only be treated as not yet existing if it is known to be new.
+        // A newly listed keyspace can be treated as nonexistent until now only if the default
+        // keyspace was covered. Otherwise it may be older, so it starts out stalled.
         let default = self.state.keyspaces.get(&DEFAULT);
         let was_covered = default.is_some_and(|default| default.stall.is_none());
         let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |it| it.probed);
@@ -206,7 +218,8 @@ impl Journal {
         }
     }
 
-    /// All writes that the keyspace acknowledged before `probed` have been recorded.
+    /// Confirms that the journal has every write that keyspace `id` acknowledged before `probed`,
+    /// and marks the keyspace as covered. A probe older than `TOLERANCE` does not count.
     pub fn confirm(&mut self, id: u64, probed: Mono, now: Now) {
         let time_ms = self.stamp(now);
         let Some(liveness) = self.liveness.get_mut(&id) else { return };
@@ -232,26 +245,27 @@ impl Journal {
     pub fn fail(&mut self, id: u64, problem: &str) {
         let Some(liveness) = self.liveness.get_mut(&id) else { return };
         liveness.failures += 1;
-        (liveness.is_proving, liveness.is_finished) = (false, false);
+        (liveness.is_verifying, liveness.is_finished) = (false, false);
         if liveness.problem.replace(problem.to_string()).as_deref() != Some(problem) {
             let name = &self.state.keyspaces[&id].settings.name;
             self.messages.push(format!("keyspace {name} cannot be backed up: {problem}"));
         }
     }
 
-    /// The connection to the cluster is lost.
+    /// Marks all followers as failed after the connection to the cluster was lost.
     pub fn fail_all(&mut self, problem: &str) {
         for liveness in self.liveness.values_mut() {
             liveness.failures += 1;
-            (liveness.is_proving, liveness.is_finished) = (false, false);
-            // The first cause stays, so that retries through other endpoints add no records.
+            (liveness.is_verifying, liveness.is_finished) = (false, false);
+            // Keep the first cause, so that retries through other endpoints do not add records.
             if liveness.failures == 1 {
                 liveness.problem = Some(problem.to_string());
             }
         }
     }
 
-    /// Drops the pending records and makes no more, because the cluster no longer has this history.
+    /// Drops the pending records and stops recording, because the cluster has diverged from this
+    /// history.
     pub fn discard(&mut self) {
         self.pending.clear();
         (self.pending_bytes, self.pending_since, self.follows_base) = (0, None, false);
@@ -262,16 +276,17 @@ impl Journal {
         }
     }
 
-    /// Ends the coverage of keyspaces whose last confirmation is too old.
+    /// Marks keyspaces as stalled if their last confirmed probe is older than `TOLERANCE`.
     pub fn expire(&mut self, now: Now) {
         let is_expired = |it: &Liveness| now.mono - it.probed > TOLERANCE;
-        // When the whole cluster is lost, all keyspaces end together, so that their last states restore as one.
-        let is_cut_off = self.liveness.values().all(|it| it.failures > 0);
-        let all = is_cut_off && self.liveness.values().any(is_expired);
+        // When the whole cluster is unreachable, stall all keyspaces together, so that their last
+        // states can be restored together.
+        let is_unreachable = self.liveness.values().all(|it| it.failures > 0);
+        let all = is_unreachable && self.liveness.values().any(is_expired);
         self.stall(|liveness| all || is_expired(liveness), now);
     }
 
-    /// The same for one keyspace.
+    /// Marks keyspace `id` as stalled if its last confirmed probe is older than `TOLERANCE`.
     pub fn expire_one(&mut self, id: u64, now: Now) {
         if self.liveness.get(&id).is_some_and(|it| now.mono - it.probed > TOLERANCE) {
             self.stall_one(id, now);
@@ -312,7 +327,8 @@ impl Journal {
         self.record_at(time_ms, id, Entry::Stalled(stall), now);
     }
 
-    /// Whether there are records to write, or a checkpoint that lets old objects expire.
+    /// Returns whether a segment should be written: there are pending records, or a new base needs
+    /// the checkpoint that allows pruning.
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty() || self.follows_base
     }
@@ -325,8 +341,8 @@ impl Journal {
         self.state.is_covered(None).then_some(until_ms)
     }
 
-    /// Closes the current segment.
-    pub fn cut(&mut self, now: Now) -> Cut {
+    /// Moves the pending records into a completed segment, and starts the next segment.
+    pub fn seal(&mut self, now: Now) -> SealedSegment {
         self.expire(now);
         let until_ms = self.stamp(now);
         let mut records = std::mem::take(&mut self.pending);
@@ -348,8 +364,8 @@ impl Journal {
         }
         (self.sequence, self.from_ms, self.is_urgent) = (self.sequence + 1, until_ms + 1, false);
         let with_base = self.state.keyspaces.iter().filter(|(_, it)| it.base.is_some());
-        Cut {
-            object: name.within(&self.history),
+        SealedSegment {
+            object: name.object_name(&self.history),
             segment: Segment { format: FORMAT, name: name.file(), checkpoint, records },
             bytes: std::mem::take(&mut self.pending_bytes),
             since: self.pending_since.take().unwrap_or(now.mono),
@@ -359,17 +375,19 @@ impl Journal {
         }
     }
 
-    /// The object that extends the newest segment until now, and the covered time that it adds. There must be no
-    /// pending records, and all segments must have been written.
+    /// Returns a heartbeat that extends the newest segment to `now`, with its object name and, if
+    /// all keyspaces are covered, the new covered time. There must be no pending records, and all
+    /// segments must have been written.
     pub fn heartbeat(&mut self, now: Now) -> Option<(String, Heartbeat, Option<u64>)> {
         if self.since_checkpoint == 0 || !self.is_any_covered() {
             return None;
         }
-        // The next segment still begins where the last one ended. Its records are later than this time, except
-        // for a `Stalled` record, which may take back up to `TOLERANCE`.
+        // The next segment still starts where the last segment ended. Its records are later than
+        // this heartbeat, except for a `Stalled` record, which may be backdated by up to
+        // `TOLERANCE`.
         let until_ms = self.stamp(now);
         let heartbeat = Heartbeat { sequence: self.sequence - 1, until_ms };
-        let object = Name::Heartbeat { run: self.run }.within(&self.history);
+        let object = Name::Heartbeat { run: self.run }.object_name(&self.history);
         Some((object, heartbeat, self.covered_ms(until_ms)))
     }
 }

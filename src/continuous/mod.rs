@@ -1,8 +1,10 @@
-//! Continuous backup: every revision of every keyspace of a running cluster, kept in an object store.
+//! Continuous backup: copies every revision of every keyspace of a running cluster to an object
+//! store.
 //!
-//! `run` follows a cluster, Quorate's or etcd's. `prepare` turns what it wrote into a restore source for any
-//! covered time or revision; `list` and `verify` inspect it. docs/recovery/continuous-backup.md describes
-//! the format and the guarantees.
+//! `run` follows a Quorate or etcd cluster and writes the backup. `prepare` turns the backup into a
+//! restore source for any covered time or revision, and `list` and `verify` inspect the backup.
+//! docs/recovery/continuous-backup.md describes the guarantees, and docs/reference/formats.md the
+//! format.
 //!
 //! ```text
 //!             source        follower        journal          run
@@ -11,8 +13,23 @@
 //! node::restore ◄── prepared ◄── restore ◄── timeline ◄── history ◄────────────────┘
 //! ```
 //!
-//! All I/O goes through `ObjectStore`, `Connector` and the traits of `io`. Nothing here spawns a task or needs
-//! a particular runtime, and every future may be dropped at any await without harming the backup.
+//! Terms used in this module:
+//!
+//! - A *history* is the backup of one cluster, until that cluster is re-created or restored.
+//! - A *run* is the sequence of segments that one backup process wrote.
+//! - A *segment* is an object that holds the records of all keyspaces for a span of time.
+//! - A *base* is a snapshot of one keyspace, to which a restore applies the later changes.
+//! - A *chain* is an unbroken sequence of one keyspace's bases and changes.
+//! - A *probe* is a periodic request for a keyspace's current revision, leases and users.
+//! - An *anchor* is a stored HashKV result, used to verify after a reconnect that the server still
+//!   has the same revisions.
+//! - A keyspace is *covered* at a time if the backup can restore its state at that time, and
+//!   *stalled* otherwise.
+//! - The *horizon* is the start of the retention period. Earlier states have expired.
+//!
+//! All I/O goes through `ObjectStore`, `Connector` and the traits of `io`. This module spawns no
+//! tasks and needs no particular runtime. Every future is cancel-safe: dropping it at any await
+//! point leaves the backup consistent.
 
 mod base;
 mod connection;
@@ -48,24 +65,25 @@ use crate::types::StorageError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The state restored for a covered time has every write that was acknowledged this long before it.
+/// A restore to a covered time contains every write that was acknowledged at least this long before
+/// that time.
 pub const TOLERANCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The object store failed; another attempt may succeed.
+    /// An object store operation failed. A retry may succeed.
     #[error("{0}")]
     Store(String),
-    /// The cluster could not be followed.
+    /// The backup could not connect to the cluster or read from it.
     #[error("{0}")]
     Cluster(String),
     /// An object is damaged or missing.
     #[error("{0}")]
     Damaged(String),
-    /// The location does not hold what was asked for, or the request is ambiguous.
+    /// The backup does not contain the requested state, or the request is ambiguous.
     #[error("{0}")]
     Refused(String),
-    /// The scratch directory failed.
+    /// A file operation in the scratch directory failed.
     #[error(transparent)]
     Scratch(#[from] StorageError),
     #[error(transparent)]
@@ -78,7 +96,8 @@ impl Error {
     }
 }
 
-/// Milliseconds since 1970 in RFC 3339, as `--to-time` takes them.
+/// Formats milliseconds since the Unix epoch as an RFC 3339 time, the format that `--to-time`
+/// accepts.
 pub fn format_time(time_ms: u64) -> String {
     let time = i64::try_from(time_ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     time.unwrap_or_default().to_rfc3339_opts(chrono::SecondsFormat::Millis, true)

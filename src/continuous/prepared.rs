@@ -1,4 +1,5 @@
-//! A chosen state, downloaded to scratch files, from which a restore reads synchronously.
+//! A backup state that has been downloaded to scratch files, so that a restore can read it
+//! synchronously.
 
 use super::format::{Change, DEFAULT};
 use super::restore::Report;
@@ -18,27 +19,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Groups are numbered in the order of their creation. Keyspaces not found among this many get later numbers.
+/// Highest group ID that `original_groups` searches. Group IDs are assigned in creation order, and
+/// keyspaces that the search does not find get higher IDs.
 const GROUP_SEARCH_MAX: u64 = 1 << 22;
 
-/// Everything that a restore needs. The scratch files are removed when it is dropped.
+/// The downloaded input of a restore. Dropping it removes the scratch files.
 pub struct Prepared {
     pub report: Report,
-    /// The default keyspace first, unless a single keyspace was selected.
+    /// The keyspaces to restore, starting with the default keyspace unless a single keyspace was
+    /// selected.
     pub(super) parts: Vec<Part>,
     pub(super) spool: Spool,
 }
 
-/// One keyspace.
+/// The restore input for one keyspace.
 pub(super) struct Part {
     pub info: KeyspaceInfo,
     pub replicas: u64,
     pub base: Arc<ScratchFile>,
-    /// Where the keyspace is in the base.
+    /// The keyspace's group ID inside the base snapshot.
     pub group: GroupId,
-    /// The group that it had in its cluster, and gets in the restored one.
+    /// The keyspace's group ID in the original cluster, which it keeps in the restored cluster.
     pub restored_group: GroupId,
-    /// Its changes after the base.
+    /// Locations in the spool of the keyspace's changes after the base.
     pub extents: Vec<Extent>,
     pub target: KeyspaceMeta,
 }
@@ -55,7 +58,8 @@ struct Batch {
     changes: Vec<Change>,
 }
 
-/// A file of changes. Segments interleave the keyspaces, and a restore builds one keyspace after the other.
+/// A scratch file of downloaded changes. It is needed because segments interleave the keyspaces,
+/// while a restore builds one keyspace at a time.
 pub(super) struct Spool {
     file: Arc<dyn File>,
     length: u64,
@@ -76,10 +80,11 @@ impl Spool {
     }
 }
 
-/// The group of each keyspace, by the ID that was derived from it.
+/// Maps each keyspace ID back to the group ID from which it was derived.
 ///
-/// Signed tokens name a keyspace by that ID. If a cluster were restored under its old ID with its groups in
-/// another order, one tenant's tokens would be valid in another's keyspace.
+/// Signed tokens identify a keyspace by its keyspace ID. If a cluster were restored under its old
+/// cluster ID with its groups in a different order, one tenant's tokens would be valid in another
+/// tenant's keyspace.
 pub(super) fn original_groups(
     cluster: u64,
     ids: impl Iterator<Item = u64>,
@@ -123,18 +128,21 @@ impl Prepared {
         Replay::new(base::open(&part.base)?, part.group, Box::new(later), part.target.clone())
     }
 
-    /// The keyspace of `Selection::keyspace`, for loading into a running cluster.
+    /// Returns the data of the keyspace selected by `Selection::keyspace`, for loading into a
+    /// running cluster.
     pub fn replay(&self) -> Result<Replay, RestoreError> {
         self.replay_of(&self.parts[0])
     }
 
-    /// That keyspace's name, quota and limits, and its replica count (0 for all members).
+    /// Returns the selected keyspace's name, quota and limits, and its replica count (0 means all
+    /// members).
     pub fn settings(&self) -> (&KeyspaceInfo, u64) {
         (&self.parts[0].info, self.parts[0].replicas)
     }
 
     fn groups(&self) -> impl Iterator<Item = (GroupId, &Part)> {
-        // A keyspace that was selected alone becomes the default one.
+        // The first keyspace is restored as the default keyspace, even if it is a named keyspace
+        // that was selected alone.
         let named = self.parts[1..].iter().map(|part| (part.restored_group, part));
         named.chain([(GroupId::ROOT, &self.parts[0])]).collect::<BTreeMap<_, _>>().into_iter()
     }

@@ -1,7 +1,8 @@
-//! Deletes the objects that only states before the horizon need.
+//! Deletes the objects that are needed only by states older than the horizon (the start of the
+//! retention period).
 //!
-//! The horizon is written before anything is deleted, so readers can tell what has expired from what is lost.
-//! The newest state never expires.
+//! The horizon marker is written before anything is deleted, so that readers can distinguish
+//! expired objects from lost objects. The newest state never expires.
 
 use super::format::{Base, Name, State};
 use super::history::{History, histories};
@@ -9,10 +10,11 @@ use super::store::Location;
 use super::{Error, format1};
 use bytes::Bytes;
 
-/// Refused deletes after which a pass gives up.
+/// Number of failed deletes after which a pruning pass gives up.
 const FAILURES_MAX: usize = 8;
 
-/// Segments from number `pinned` on are kept for a base that is still being uploaded.
+/// Deletes the expired objects of the history `current`, and its expired predecessors. Segments
+/// with sequence number `pinned` or higher are kept for a base that is still being uploaded.
 pub async fn prune(
     location: &Location,
     current: &str,
@@ -29,26 +31,28 @@ pub async fn prune(
     let stored_horizons = history.horizons.clone();
     let horizon_ms = stored_horizons.iter().copied().fold(horizon_ms, u64::max);
     history.horizons.push(horizon_ms);
-    history.arrange();
+    history.sort_and_mark_expired();
     let mut expired = expired_objects(location, &history, horizon_ms, pinned).await?;
     if !expired.is_empty() && !stored_horizons.contains(&horizon_ms) {
-        let name = |time_ms| Name::Horizon { time_ms }.within(current);
+        let name = |time_ms| Name::Horizon { time_ms }.object_name(current);
         location.put(&name(horizon_ms), Bytes::new()).await?;
         expired.extend(stored_horizons.into_iter().map(name));
     }
-    // An earlier history may be the only complete state until the current one has all of its keyspaces.
+    // Prune earlier histories only when the current history covers all keyspaces. Until then, an
+    // earlier history may hold the only complete state.
     if latest.is_covered(None) {
         let first_segment = history.runs.iter().map(|run| run.segment(0).from_ms).min();
-        let began_ms = first_segment.unwrap_or(0).min(history.began() * 1000 + 999);
+        let began_ms = first_segment.unwrap_or(0).min(history.start_secs() * 1000 + 999);
         for mut other in all.into_iter().filter(|other| !other.name.contains('/')) {
             if other.until_ms() >= horizon_ms {
                 continue;
             }
             other.read_heartbeats(location).await?;
-            // A history that was written alongside the current one belongs to another backup process.
+            // A history that was written concurrently with the current history belongs to another
+            // backup process, so keep it.
             let is_predecessor = match other.cluster_id() == history.cluster_id() {
-                true => other.began() < history.began(),
-                false => other.began() <= history.began() && other.until_ms() <= began_ms,
+                true => other.start_secs() < history.start_secs(),
+                false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
             };
             if is_predecessor && other.until_ms() < horizon_ms {
                 expired.extend(all_objects(&other));
@@ -67,7 +71,8 @@ pub async fn prune(
     failures.into_iter().next().map_or(Ok(()), |first| Err(Error::Store(first)))
 }
 
-/// Bases come first: a history without them is ignored, so a pass that is interrupted leaves no damaged one.
+/// Returns the names of all objects in `history`, bases first. Readers ignore a history without
+/// bases, so an interrupted deletion does not leave a damaged history.
 fn all_objects(history: &History) -> Vec<String> {
     let old = |is_base| history.format1.iter().filter(move |it| it.is_base == is_base);
     let bases = history.bases.keys().map(|&(keyspace, base)| Name::Base { keyspace, base });
@@ -86,8 +91,8 @@ async fn expired_objects(
     horizon_ms: u64,
     pinned: u64,
 ) -> Result<Vec<String>, Error> {
-    // The oldest retained state of each run that reaches back to the horizon, and of the first run after it. Any
-    // later run descends from one of these.
+    // Collect the oldest retained state of each run that reaches back to the horizon, and of the
+    // first run after the horizon. Every later run descends from one of these states.
     let mut oldest: Vec<(u64, State)> = Vec::new();
     let mut retained: Vec<_> =
         history.runs.iter().filter_map(|run| Some((run, run.start?))).collect();
@@ -117,7 +122,7 @@ async fn expired_objects(
 
     let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
     let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
-    // A base that was being uploaded at the oldest state needs the changes since its upload began.
+    // A base that the oldest states do not refer to yet needs all changes since its upload started.
     for &(keyspace, base) in history.bases.keys().filter(|(id, base)| is_base_needed(*id, *base)) {
         let is_recorded = |(_, state): &(u64, State)| {
             state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))

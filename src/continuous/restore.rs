@@ -1,4 +1,4 @@
-//! Chooses a history and a state in it, and downloads what that state needs.
+//! Selects a history and a state within it, and downloads the objects needed to restore that state.
 
 use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name};
 use super::history::{History, Run, histories};
@@ -18,31 +18,33 @@ use std::sync::Arc;
 pub enum Target {
     #[default]
     Latest,
-    /// A revision of the selected keyspace, or else of the default keyspace.
+    /// A revision of the selected keyspace, or of the default keyspace if none is selected.
     Revision(i64),
-    /// The last covered millisecond in this range, whose ends are included.
+    /// The last covered millisecond in this inclusive range.
     Time { from_ms: u64, until_ms: u64 },
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    /// A history's name. Needed, or else `cluster_id`, if the location has several.
+    /// Name of the history to use. If the location has several histories, this or `cluster_id` is
+    /// required.
     pub history: Option<String>,
-    /// In hexadecimal. Selects the newest history of that cluster.
+    /// A cluster ID in hexadecimal. Selects the newest history of that cluster.
     pub cluster_id: Option<String>,
     pub target: Target,
     /// Restore only this keyspace.
     pub keyspace: Option<String>,
-    /// Accept keyspaces that are outdated, and leave out those of which nothing is stored.
+    /// Whether to accept outdated keyspaces, and to skip keyspaces that have no base snapshot.
     pub allow_incomplete: bool,
 }
 
-/// What a restore yields.
+/// Describes the state that a restore produces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     pub history: String,
     pub time_ms: u64,
-    /// The default keyspace first, unless a single keyspace was selected.
+    /// The restored keyspaces, starting with the default keyspace unless a single keyspace was
+    /// selected.
     pub keyspaces: Vec<KeyspaceReport>,
     pub warnings: Vec<String>,
 }
@@ -51,17 +53,18 @@ pub struct Report {
 pub struct KeyspaceReport {
     pub name: String,
     pub revision: i64,
-    /// Earlier than the report's time if the keyspace was not covered then.
+    /// Time of the keyspace's restored state. Earlier than `Report::time_ms` if the keyspace was
+    /// not covered at that time.
     pub time_ms: u64,
     pub base_revision: i64,
 }
 
-/// Downloads a state to the scratch directory. Writes nothing to the location.
+/// Downloads the selected state to the scratch directory. Does not write to the object store.
 pub async fn prepare(location: &Location, selection: &Selection) -> Result<Prepared, Error> {
     prepare_in(location, &choose_history(location, selection).await?, selection).await
 }
 
-pub(super) fn nothing_there() -> Error {
+pub(super) fn no_backup_error() -> Error {
     Error::Refused("no backup of a cluster was found at this location".to_string())
 }
 
@@ -72,7 +75,7 @@ pub(super) async fn choose_history(
     let mut all = histories(location).await?;
     all.retain(History::has_base);
     if all.is_empty() {
-        return Err(nothing_there());
+        return Err(no_backup_error());
     }
     let matches = |history: &History| {
         selection.history.as_ref().is_none_or(|name| *name == history.name)
@@ -97,9 +100,9 @@ pub(super) async fn choose_history(
             .to_string(),
     };
     for history in &mut all {
-        // Only the end that is shown depends on it.
+        // Ignore errors: the heartbeats affect only the end time in the message.
         let _ = history.read_heartbeats(location).await;
-        let (from, until) = (format_time(history.began() * 1000), format_time(history.until_ms()));
+        let (from, until) = (format_time(history.start_secs() * 1000), format_time(history.until_ms()));
         let _ = write!(
             message,
             "\n  {}: cluster {:x}, from {from} to {until}",
@@ -120,7 +123,7 @@ pub(super) async fn prepare_in(
     let point = match selection.target {
         Target::Latest => latest(location, history, only).await?,
         Target::Revision(revision) => {
-            history.last_moment(location, (name, Some(revision)), only).await?
+            history.last_point(location, (name, Some(revision)), only).await?
         }
         Target::Time { from_ms, until_ms } => {
             at_time(location, history, selection, (from_ms, until_ms)).await?
@@ -175,9 +178,9 @@ async fn latest(
     }
     let point = history.at_time(location, run, run.until_ms).await?;
     match only {
-        // The last state of a keyspace that has been deleted.
+        // The keyspace may have been deleted, so search for its last state.
         Some(name) if point.state.find(name).is_none() => {
-            history.last_moment(location, (name, None), only).await
+            history.last_point(location, (name, None), only).await
         }
         _ => Ok(Some(point).filter(|point| point.state.has_default_base())),
     }
@@ -199,7 +202,8 @@ async fn at_time(
     if let Some((time_ms, run)) = spans.map(|span| (span.until_ms.min(until_ms), span.run)).max() {
         return history.at_time(location, &history.runs[run], time_ms).await.map(Some);
     }
-    // Some keyspaces may be covered. `download` names the others.
+    // The time is not fully covered, but some keyspaces may be. `download` reports the uncovered
+    // keyspaces.
     for run in history.runs.iter().rev().filter(|run| overlaps(run)) {
         let point = history.at_time(location, run, until_ms.min(run.until_ms)).await?;
         let has_keyspace =
@@ -211,7 +215,7 @@ async fn at_time(
     Ok(None)
 }
 
-/// The covered states just before and after a time.
+/// Describes, for an error message, the covered states just before and after `time_ms`.
 async fn nearest(
     location: &Location,
     history: &History,
@@ -234,7 +238,7 @@ async fn nearest(
     })
 }
 
-/// Why the history has no state for the selection.
+/// Builds the error that explains why `history` has no state for `selection`.
 async fn not_found(
     location: &Location,
     history: &History,
@@ -242,7 +246,7 @@ async fn not_found(
 ) -> Result<Error, Error> {
     let only = selection.keyspace.as_deref();
     let name = only.unwrap_or(DEFAULT_KEYSPACE);
-    let Some(last) = history.last_moment(location, (name, None), only).await? else {
+    let Some(last) = history.last_point(location, (name, None), only).await? else {
         let state = history.latest(location).await?.unwrap_or_default();
         let stored = state.keyspaces.values().filter(|it| it.base.is_some());
         let names: Vec<&str> = stored.map(|it| &*it.settings.name).collect();
@@ -278,8 +282,9 @@ async fn not_found(
     }))
 }
 
-/// The keyspaces that are not current at the point, each with the reason and whether that needs consent.
-fn shortcomings(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
+/// Returns a message for each keyspace that is missing or outdated at `point`, and whether that
+/// problem requires `Selection::allow_incomplete`.
+fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
     let keyspaces = || point.state.keyspaces.values();
     let only = selection.keyspace.as_deref();
     let subject = point.state.find(only.unwrap_or(DEFAULT_KEYSPACE)).map(|(_, keyspace)| keyspace);
@@ -294,7 +299,8 @@ fn shortcomings(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
             continue;
         }
         let needs_consent = match selection.target {
-            // When the whole cluster was lost, all keyspaces end at about the same time.
+            // If the whole cluster was lost, all keyspaces end at about the same time, which counts
+            // as complete.
             Target::Latest
                 if !is_any_covered && newest_ms - stall.since_ms <= 2 * millis(TOLERANCE) =>
             {
@@ -305,7 +311,8 @@ fn shortcomings(point: &Point, selection: &Selection) -> Vec<(String, bool)> {
             {
                 continue;
             }
-            // The revision was read late, so no other keyspace can be matched to its time.
+            // If the target keyspace was not covered, its revision was recorded late, so the other
+            // keyspaces cannot be matched to that revision's time anyway.
             Target::Revision(_) => subject.is_some_and(KeyspaceState::is_covered),
             Target::Latest | Target::Time { .. } => true,
         };
@@ -327,15 +334,15 @@ async fn download(
     point: Point,
 ) -> Result<Prepared, Error> {
     let only = selection.keyspace.as_deref();
-    let shortcomings = shortcomings(&point, selection);
+    let coverage_problems = coverage_problems(&point, selection);
     let mut chosen: Vec<(u64, &KeyspaceState)> =
         point.state.keyspaces.iter().map(|(id, it)| (*id, it)).collect();
     chosen.retain(|(_, it)| it.base.is_some() && only.is_none_or(|name| it.settings.name == name));
     chosen.sort_by_key(|(id, keyspace)| (*id != DEFAULT, &keyspace.settings.name));
     let is_possible = chosen.first().is_some_and(|(id, _)| only.is_some() || *id == DEFAULT);
-    if !is_possible || !selection.allow_incomplete && shortcomings.iter().any(|it| it.1) {
+    if !is_possible || !selection.allow_incomplete && coverage_problems.iter().any(|it| it.1) {
         let mut message = format!("the backup is incomplete at {}:", format_time(point.time_ms));
-        message.extend(shortcomings.iter().map(|(text, _)| format!("\n  {text}")));
+        message.extend(coverage_problems.iter().map(|(text, _)| format!("\n  {text}")));
         if let Ok(nearest) = nearest(location, history, only, point.time_ms).await {
             let _ = write!(message, "\n{nearest}");
         }
@@ -345,20 +352,21 @@ async fn download(
         return Err(Error::Refused(message));
     }
 
-    let warnings = shortcomings.into_iter().map(|(text, _)| text).collect();
+    let warnings = coverage_problems.into_iter().map(|(text, _)| text).collect();
     let mut report = Report { history: history.name.clone(), warnings, ..Report::default() };
     let groups = original_groups(history.cluster_id(), chosen.iter().map(|(id, _)| *id));
     let (mut parts, mut wanted) = (Vec::new(), BTreeMap::new());
     for &(id, keyspace) in &chosen {
         let (name, base) = (&keyspace.settings.name, keyspace.base.expect("filtered above"));
-        let object = Name::Base { keyspace: id, base }.within(&history.name);
+        let object = Name::Base { keyspace: id, base }.object_name(&history.name);
         if !history.bases.contains_key(&(id, base)) {
             return Err(Error::Damaged(format!(
                 "{object}, the base snapshot of keyspace {name}, is missing"
             )));
         }
         let file = location.download_base(&object, base.revision).await?;
-        // A base's record is followed by those of its users and leases; a point may lie between them.
+        // The records of a base's users and leases follow the base's own record. If the point lies
+        // between them, read the users from the snapshot.
         let users = match keyspace.users.rows.is_empty() {
             true => Some(base::open(&file)?.keyspace_meta(GroupId::ROOT)?.users),
             false => keyspace.users.decode_rows(),
@@ -406,7 +414,7 @@ async fn download(
         if !needed.iter().any(|range| range.contains(&name.sequence)) {
             continue;
         }
-        // It only matters if it held a revision that no other segment has.
+        // A damaged segment is an error only if it held a revision that no other segment has.
         let segment = match history.read(location, name).await {
             Err(error @ Error::Damaged(_)) => {
                 unreadable.get_or_insert(error);
@@ -416,7 +424,8 @@ async fn download(
         };
         let mut batches = BTreeMap::<usize, Vec<Change>>::new();
         for record in segment.records {
-            // Processes that ran at the same time have recorded the same revisions.
+            // Concurrent backup processes record the same revisions, so accept only the next
+            // revision of each keyspace.
             if let Some(Entry::Change(change)) = record.entry
                 && let Some((part, reached)) = wanted.get_mut(&(record.keyspace, change.chain))
                 && change.revision == *reached + 1
@@ -449,7 +458,7 @@ pub(super) async fn download_format1(
     chain: &format1::Chain<'_>,
 ) -> Result<Prepared, Error> {
     let file =
-        Arc::new(location.download_base(&chain.base.within(history), chain.base.last).await?);
+        Arc::new(location.download_base(&chain.base.object_name(history), chain.base.last).await?);
     let (snapshot, mut spool) = (base::open(&file)?, Spool::create(location)?);
     let default = KeyspaceInfo { name: DEFAULT_KEYSPACE.to_string(), ..KeyspaceInfo::default() };
     let mut listed = snapshot.listed()?;
@@ -485,7 +494,7 @@ pub(super) async fn download_format1(
                 let new: Option<Vec<Change>> = new.map(|change| format1::convert(change)).collect();
                 let new = new.ok_or_else(|| {
                     Error::damaged(
-                        &object.within(history),
+                        &object.object_name(history),
                         "the object contains an invalid key-value record",
                     )
                 })?;

@@ -1,4 +1,5 @@
-//! The backup process: connects, keeps one follower per keyspace, and writes their records to the store.
+//! The backup process: connects to the cluster, runs one follower per keyspace, and writes the
+//! followers' records to the object store.
 
 mod writer;
 
@@ -6,7 +7,7 @@ use super::connection::{Client, Connector};
 use super::follower::{RETRY_INTERVAL, Stop, follow};
 use super::format::{DEFAULT, Settings, State};
 use super::history::{History, histories};
-use super::journal::{Cut, Journal, Now, Status};
+use super::journal::{SealedSegment, Journal, Now, Status};
 use super::source::Source;
 use super::store::Location;
 use super::{Error, format1, lock};
@@ -22,28 +23,30 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// Followers stop reading while this much waits to be written.
+/// Backpressure limit: followers stop reading while this many bytes are waiting to be written.
 const BUFFER_BYTES_MAX: usize = 32 << 20;
 const TICK: Duration = Duration::from_millis(50);
-/// After the stop signal: how long the followers may take to catch up, and then the store to take the rest.
+/// How long the followers may take to catch up after the stop signal.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the final write to the object store may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long segments are held back while named keyspaces prove their continuity.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
-/// Attempts at a keyspace or an object before a process that is to end gives up.
+/// Maximum time for which segments are held back while named keyspaces verify their continuity.
+const CONTINUITY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of attempts to follow a keyspace or write an object before giving up. Applies only with
+/// `Options::once` and during shutdown.
 const ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long a change may wait before it is written.
+    /// Maximum time that a change is buffered before it is written.
     pub lag: Duration,
-    /// The age at which a keyspace gets a new base.
+    /// Age of a keyspace's base snapshot at which a new snapshot is taken.
     pub snapshot_every: Duration,
-    /// How far back states remain restorable.
+    /// Retention period: how far back states remain restorable.
     pub keep: Duration,
-    /// For RPCs that do not read a whole keyspace.
+    /// Timeout for RPCs that do not read a whole keyspace.
     pub request_timeout: Duration,
-    /// End as soon as everything that existed at the start is written.
+    /// Whether to exit as soon as all data that existed at the start has been written.
     pub once: bool,
 }
 
@@ -59,7 +62,7 @@ impl Default for Options {
     }
 }
 
-/// Receives the log and the metrics of a running backup.
+/// Receives the log messages and metrics of a running backup.
 pub trait Observer: Send + Sync {
     fn log(&self, message: &str);
     /// Called after every write to the store, and at least once a second.
@@ -84,8 +87,9 @@ pub struct Outcome {
     pub unfollowed: Vec<(String, String)>,
 }
 
-/// Follows the cluster until `stop` resolves, or with `Options::once` until it has caught up. Then writes what
-/// is pending. Without `once`, failures are logged and retried, and only that last write can fail.
+/// Backs up the cluster until `stop` resolves or, with `Options::once`, until the backup has caught
+/// up. Then writes the pending records. Without `once`, failures are logged and retried, and only
+/// the final write can return an error.
 pub async fn run(
     location: &Location,
     backup: Backup,
@@ -101,9 +105,9 @@ pub async fn run(
         entropy,
         observer,
         options,
-        based: Mutex::default(),
-        proofs: Semaphore::new(16),
-        uploads: Semaphore::new(4),
+        snapshotted: Mutex::default(),
+        hash_permits: Semaphore::new(16),
+        upload_permits: Semaphore::new(4),
         finishing: Notify::new(),
         catalogue_changed: Notify::new(),
         prune_due: Notify::new(),
@@ -134,13 +138,14 @@ pub(super) struct Shared {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
     pub options: Options,
-    /// Differs between processes.
+    /// A random value per process, for `UsersPoller`.
     pub salt: u64,
-    /// The keyspaces of which this process has taken a base.
-    pub based: Mutex<BTreeSet<u64>>,
-    /// Limit how many hashes and snapshots are asked of the cluster at once.
-    pub proofs: Semaphore,
-    pub uploads: Semaphore,
+    /// IDs of the keyspaces for which this process has taken a base snapshot.
+    pub snapshotted: Mutex<BTreeSet<u64>>,
+    /// Limits concurrent hash requests and continuity checks. `upload_permits` limits concurrent
+    /// snapshots.
+    pub hash_permits: Semaphore,
+    pub upload_permits: Semaphore,
     pub finishing: Notify,
     pub catalogue_changed: Notify,
     prune_due: Notify,
@@ -151,31 +156,32 @@ pub(super) struct Shared {
 
 #[derive(Default)]
 struct Inner {
-    /// Absent until a cluster has answered.
+    /// `None` until the first response from a cluster.
     journal: Option<Journal>,
-    /// Written strictly in order.
-    outbox: VecDeque<Arc<Cut>>,
+    /// Completed segments, which are written strictly in order.
+    outbox: VecDeque<Arc<SealedSegment>>,
     is_finishing: bool,
-    /// Why there is no connection.
+    /// The last connection error, or `None` while connected.
     disconnected: Option<String>,
-    /// Until when pending records may still turn out to be of another history.
-    proving_until: Option<Mono>,
+    /// Deadline of the continuity checks. Until they finish, the pending records are held back,
+    /// because they may belong to a different history.
+    verifying_until: Option<Mono>,
     written_revisions: BTreeMap<u64, i64>,
     covered_ms: u64,
     prune_failures: u64,
 }
 
 impl Inner {
-    fn is_proving(&mut self, now: Now) -> bool {
-        let is_open = |journal: &Journal| journal.liveness.values().any(|it| it.is_proving);
+    fn is_verifying(&mut self, now: Now) -> bool {
+        let is_open = |journal: &Journal| journal.liveness.values().any(|it| it.is_verifying);
         let is_open = self.journal.as_ref().is_some_and(is_open);
-        self.proving_until = self.proving_until.filter(|until| is_open && now.mono < *until);
-        self.proving_until.is_some()
+        self.verifying_until = self.verifying_until.filter(|until| is_open && now.mono < *until);
+        self.verifying_until.is_some()
     }
 
-    fn cut_pending(&mut self, now: Now) {
+    fn seal_pending(&mut self, now: Now) {
         if let Some(journal) = self.journal.as_mut().filter(|journal| journal.has_pending()) {
-            self.outbox.push_back(Arc::new(journal.cut(now)));
+            self.outbox.push_back(Arc::new(journal.seal(now)));
         }
     }
 }
@@ -212,19 +218,20 @@ impl Shared {
     pub async fn wait_for_buffer_space(&self) {
         let buffered = |inner: &mut Inner, _| {
             let pending = inner.journal.as_ref().map_or(0, |journal| journal.pending_bytes);
-            pending + inner.outbox.iter().map(|cut| cut.bytes).sum::<usize>()
+            pending + inner.outbox.iter().map(|sealed| sealed.bytes).sum::<usize>()
         };
         while self.with(buffered) >= BUFFER_BYTES_MAX {
             self.sleep(TICK).await;
         }
     }
 
-    /// Resolves when the process should write its last segment.
+    /// Resolves when the process should write its last segment and exit.
     async fn finish(&self, stop: impl Future<Output = ()>) {
         let caught_up = |attempts: u32| async move {
             let is_done = |inner: &mut Inner, _| {
                 let Some(journal) = &inner.journal else { return false };
-                // Failures of the default keyspace are those of the connection.
+                // A failure of the default keyspace is a connection failure, which `keep_connected`
+                // handles, so wait for that keyspace to finish.
                 journal.liveness.get(&DEFAULT).is_some_and(|default| default.is_finished)
                     && journal.liveness.values().all(|it| it.is_finished || it.failures >= attempts)
             };
@@ -246,7 +253,7 @@ impl Shared {
         }
     }
 
-    /// Cuts the last segments.
+    /// Queues the final segments for writing, and reports the keyspaces that are not up to date.
     fn close(&self) -> Outcome {
         self.with(|inner, now| {
             let Some(journal) = &mut inner.journal else {
@@ -262,16 +269,17 @@ impl Shared {
             });
             let outcome = Outcome { unfollowed: stalled.collect() };
             if journal.is_any_covered() && !journal.has_pending() {
-                inner.outbox.push_back(Arc::new(journal.cut(now)));
+                inner.outbox.push_back(Arc::new(journal.seal(now)));
             }
-            // The second one is the checkpoint after a new base.
-            inner.cut_pending(now);
-            inner.cut_pending(now);
+            // The second call queues the checkpoint segment that follows a new base.
+            inner.seal_pending(now);
+            inner.seal_pending(now);
             outcome
         })
     }
 
-    /// Returns only with `Options::once`, when no endpoint works.
+    /// Follows the cluster, and tries the next endpoint after each failure. Returns only with
+    /// `Options::once`, when all endpoints have failed.
     async fn keep_connected(&self) -> Error {
         let (mut attempt, mut failures, mut has_diverged) = (0, 0, false);
         loop {
@@ -297,9 +305,10 @@ impl Shared {
                 Stop::Diverged(why) => {
                     self.log(&format!("the cluster was re-created or restored: {why}"));
                     self.with(|inner, now| {
-                        // What this connection has recorded so far belongs to the new history.
-                        if inner.proving_until.take().is_none() {
-                            inner.cut_pending(now);
+                        // If the continuity checks were still running, the pending records belong
+                        // to the new history, so they must not be written to the old history.
+                        if inner.verifying_until.take().is_none() {
+                            inner.seal_pending(now);
                         }
                         inner.journal.iter_mut().for_each(Journal::discard);
                     });
@@ -312,8 +321,8 @@ impl Shared {
                 if let Some(journal) = &mut inner.journal {
                     journal.fail_all(&why);
                 }
-                inner.proving_until = None;
-                inner.cut_pending(now);
+                inner.verifying_until = None;
+                inner.seal_pending(now);
                 inner.disconnected.replace(why.clone()).as_ref() != Some(&why)
             });
             (attempt, failures) = (attempt + 1, failures + 1);
@@ -327,18 +336,18 @@ impl Shared {
         }
     }
 
-    /// Follows the cluster through one member.
+    /// Follows the cluster through `endpoint`, until the connection fails or the history diverges.
     async fn session(&self, endpoint: &str, has_diverged: &mut bool) -> Result<Infallible, Stop> {
         let client = Client::new(self.connector.clone(), self.clock.clone(), endpoint.to_string());
         let client = Arc::new(client);
         let settings = Settings { name: DEFAULT_KEYSPACE.to_string(), ..Settings::default() };
-        let (_, head) =
+        let (_, probe) =
             Source::open(&client, self.options.request_timeout, DEFAULT, &settings).await?;
         let known = self.with(|inner, _| inner.journal.as_ref().map(|journal| journal.cluster_id));
-        if *has_diverged || known != Some(head.cluster_id) {
-            let journal = self.open_journal(head.cluster_id, *has_diverged).await?;
+        if *has_diverged || known != Some(probe.cluster_id) {
+            let journal = self.open_journal(probe.cluster_id, *has_diverged).await?;
             self.with(|inner, now| {
-                inner.cut_pending(now);
+                inner.seal_pending(now);
                 inner.journal = Some(journal);
             });
             *has_diverged = false;
@@ -366,7 +375,8 @@ impl Shared {
                     handle
                 });
             }
-            // Named keyspaces start only after the default keyspace has been confirmed.
+            // The followers of named keyspaces start only after a probe of the default keyspace has
+            // been confirmed.
             biased_select! {
                 () = self.catalogue_changed.notified() => {},
                 ended = followers.next() => match ended {
@@ -381,20 +391,20 @@ impl Shared {
                 }
                 if std::mem::take(&mut is_first) {
                     for (_, liveness) in journal.liveness.range_mut(DEFAULT + 1..) {
-                        liveness.is_proving = true;
+                        liveness.is_verifying = true;
                     }
-                    inner.proving_until = Some(now.mono + PROOF_TIMEOUT);
+                    inner.verifying_until = Some(now.mono + CONTINUITY_CHECK_TIMEOUT);
                 }
                 journal.liveness.keys().copied().collect()
             });
         }
     }
 
-    /// Continues the cluster's newest history, or begins a new one.
+    /// Opens a journal that continues the cluster's newest history, or that starts a new history.
     async fn open_journal(&self, cluster_id: u64, has_diverged: bool) -> Result<Journal, Error> {
         let mut all = histories(&self.location).await?;
         all.retain(|history| history.cluster_id() == cluster_id && !history.name.contains('/'));
-        let began = all.last().map_or(0, History::began);
+        let start_secs = all.last().map_or(0, History::start_secs);
         let mut stored = None;
         if let Some(mut history) = all.pop().filter(|_| !has_diverged) {
             match self.stored_state(&mut history).await {
@@ -409,11 +419,12 @@ impl Shared {
         let run = self.entropy.u64();
         Ok(self.with(|inner, now| {
             let Some((history, state)) = stored else {
-                // This process's previous history may not have reached the store yet.
+                // The listing may not include this process's previous history yet, and the new name
+                // must sort after it.
                 let previous = inner.journal.as_ref().map(|journal| journal.history.clone());
                 let previous = History { name: previous.unwrap_or_default(), ..History::default() };
-                let began = began.max(previous.began());
-                let name = format!("{cluster_id:x}-{:x}", (now.wall_ms / 1000).max(began + 1));
+                let start_secs = start_secs.max(previous.start_secs());
+                let name = format!("{cluster_id:x}-{:x}", (now.wall_ms / 1000).max(start_secs + 1));
                 let mut journal =
                     Journal::new((name, cluster_id), Default::default(), (run, 1), now);
                 journal.messages.push(format!("beginning history {}", journal.history));
@@ -440,7 +451,7 @@ impl Shared {
                      snapshot",
                     keyspace.settings.name
                 ));
-                // Without an anchor the chain is not continued.
+                // Clearing the anchor makes the follower start a new chain.
                 keyspace.anchor = None;
             }
         }

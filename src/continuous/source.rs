@@ -1,4 +1,4 @@
-//! The RPCs that read one keyspace, for each kind of server.
+//! The RPCs that read one keyspace from a Quorate or etcd server.
 
 use super::base::SnapshotFile;
 use super::connection::{Client, Connection};
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status, Streaming};
 
-/// Timeout of calls for which the server reads the whole keyspace before it answers.
+/// Timeout for RPCs in which the server reads the whole keyspace before it responds.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 const LEASE_CALLS_MAX: usize = 16;
 const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
@@ -41,31 +41,35 @@ macro_rules! rpc {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// `Keyspaces.Probe` and `Keyspaces.Follow`.
+    /// Quorate's `Keyspaces.Probe` and `Keyspaces.Follow` RPCs.
     Native,
-    /// etcd's API: for etcd, and for Quorate servers without those RPCs.
+    /// etcd's API, used for etcd and for Quorate servers that lack `Keyspaces.Probe` and
+    /// `Keyspaces.Follow`.
     Etcd,
-    /// A suspended keyspace on such a Quorate server. It can be exported, but not read, and it cannot change.
+    /// A suspended keyspace on a Quorate server that lacks `Keyspaces.Probe`. The keyspace can be
+    /// exported but not read, and it cannot change.
     Frozen,
 }
 
 pub struct Source {
     pub protocol: Protocol,
-    /// In the default keyspace.
+    /// Client of the default keyspace.
     admin: Arc<Client>,
-    /// Where etcd's API is called.
+    /// Client for calls of etcd's API. With `Protocol::Etcd`, it addresses the followed keyspace.
     pub client: Arc<Client>,
     pub timeout: Duration,
     id: u64,
     name: String,
 }
 
-/// What the caller of `Source::probe` knows already.
+/// The state that the caller of `Source::probe` already has, so that the probe can omit unchanged
+/// data.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     /// Whether to read leases and users as well.
     pub details: bool,
-    /// Nonzero to accept an answer without a read barrier if nothing was applied after this index.
+    /// If nonzero, the server may skip the read barrier when it has applied nothing after this Raft
+    /// index.
     pub applied_index: u64,
     pub compact_revision: i64,
     pub users_version: u64,
@@ -76,15 +80,17 @@ pub struct Known {
 #[derive(Debug, Default)]
 pub struct Probe {
     pub cluster_id: u64,
-    /// At least the newest revision acknowledged before the probe began; 0 if nothing has changed.
+    /// A revision at least as new as any write acknowledged before the probe started, or 0 if
+    /// nothing was applied after `Known::applied_index`.
     pub revision: i64,
     pub applied_index: u64,
-    /// Whether the compact revision differs from the known one.
+    /// Whether the server's compact revision differs from `Known::compact_revision`.
     pub is_compacted: bool,
     pub members: Vec<u64>,
-    /// Whether leases and users were compared with the known ones.
+    /// Whether the server compared its leases and users with those in `Known`.
     pub has_details: bool,
-    /// Present if they may differ from the known ones.
+    /// The users, if they may differ from those in `Known`. The same applies to `leases`, which
+    /// holds a digest and the TTLs.
     pub users: Option<Users>,
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
 }
@@ -93,15 +99,18 @@ pub fn is_compacted(status: &Status) -> bool {
     status.message().contains("has been compacted")
 }
 
-/// Whether the server has no keyspaces, or the connection is confined to a named one.
+/// Returns whether `status` means that the server does not support keyspaces, or that the
+/// connection is restricted to a named keyspace.
 fn lacks_keyspaces(status: &Status) -> bool {
-    // Releases word `ApiError::OnlyInDefaultKeyspace` differently, but all end it in this way.
+    // The text of `ApiError::OnlyInDefaultKeyspace` varies between releases, but always has this
+    // suffix.
     status.code() == Code::Unimplemented
         || status.message().ends_with("ask in the default keyspace")
 }
 
 impl Source {
-    /// Finds out which protocol the keyspace's server speaks.
+    /// Detects which protocol the server supports for keyspace `id`. Returns the source and its
+    /// first probe.
     pub async fn open(
         admin: &Arc<Client>,
         timeout: Duration,
@@ -117,21 +126,22 @@ impl Source {
         if settings.phase != pb::KeyspacePhase::Serving as i32 {
             source.protocol = Protocol::Frozen;
         } else if id != DEFAULT {
-            source.client = Arc::new(source.admin.within(&source.name));
+            source.client = Arc::new(source.admin.for_keyspace(&source.name));
         }
         let probe = source.probe(&Known::default()).await?;
         Ok((source, probe))
     }
 
-    /// The named keyspaces, except for those that are still being loaded. `None` if the server has no such thing.
+    /// Lists the named keyspaces by ID, except those that are still being loaded. Returns `None` if
+    /// keyspaces are not available on this connection.
     pub async fn catalogue(&self) -> Result<Option<BTreeMap<u64, Settings>>, Status> {
         let request = pb::KeyspaceListRequest::default();
         let listed = match rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await {
             Err(status) if lacks_keyspaces(&status) => return Ok(None),
             listed => listed?.keyspaces,
         };
-        let whole = listed.iter().filter(|it| it.phase() != pb::KeyspacePhase::Loading);
-        Ok(Some(whole.map(|it| (it.cluster_id, Settings::of(it))).collect()))
+        let loaded = listed.iter().filter(|it| it.phase() != pb::KeyspacePhase::Loading);
+        Ok(Some(loaded.map(|it| (it.cluster_id, Settings::of(it))).collect()))
     }
 
     fn request(&self) -> pb::KeyspaceProbeRequest {
@@ -162,23 +172,23 @@ impl Source {
             leases_digest: known.leases_digest,
             ..self.request()
         };
-        let answer = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
-        let (cluster_id, applied_index) = (answer.cluster_id, known.applied_index);
-        if answer.unchanged {
+        let response = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
+        let (cluster_id, applied_index) = (response.cluster_id, known.applied_index);
+        if response.unchanged {
             return Ok(Probe { cluster_id, applied_index, ..Probe::default() });
         }
-        let leases = answer.leases.iter().map(|lease| (lease.id, lease.ttl));
+        let leases = response.leases.iter().map(|lease| (lease.id, lease.ttl));
         Ok(Probe {
             cluster_id,
-            revision: answer.revision,
-            applied_index: answer.applied_index,
-            is_compacted: answer.compact_revision != known.compact_revision,
-            leases: (known.details && answer.leases_digest != known.leases_digest)
-                .then(|| (answer.leases_digest, leases.collect())),
-            members: answer.members,
+            revision: response.revision,
+            applied_index: response.applied_index,
+            is_compacted: response.compact_revision != known.compact_revision,
+            leases: (known.details && response.leases_digest != known.leases_digest)
+                .then(|| (response.leases_digest, leases.collect())),
+            members: response.members,
             has_details: known.details,
-            users: (!answer.users.is_empty())
-                .then_some(Users { version: answer.users_version, rows: answer.users }),
+            users: (!response.users.is_empty())
+                .then_some(Users { version: response.users_version, rows: response.users }),
         })
     }
 
@@ -190,10 +200,11 @@ impl Source {
     async fn probe_etcd(&self, known: &Known) -> Result<Probe, Status> {
         let mut probe = Probe::default();
         if known.details {
-            // This read is also the barrier for the list of leases, which a member answers by itself.
+            // This linearizable read is also the read barrier for `LeaseLeases`, which a member
+            // answers from its local state.
             match self.range(ALL_KEYS, known.compact_revision.max(1)).await {
                 Err(status) if is_compacted(&status) => probe.is_compacted = true,
-                answer => drop(answer?),
+                response => drop(response?),
             }
             let request = etcd::LeaseLeasesRequest {};
             let listed = rpc!(self.client, self.timeout, LeaseClient.lease_leases(request)).await?;
@@ -223,48 +234,50 @@ impl Source {
         }
     }
 
-    /// The granted TTLs of those leases that still exist.
+    /// Returns the granted TTL, in seconds, of each lease in `ids` that still exists.
     pub async fn lease_ttls(&self, ids: Vec<i64>) -> Result<BTreeMap<i64, i64>, Status> {
         if self.protocol == Protocol::Native {
             let request = pb::KeyspaceProbeRequest { lease_ids: ids, ..self.request() };
-            let answer = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
-            return Ok(answer.leases.iter().map(|lease| (lease.id, lease.ttl)).collect());
+            let response = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
+            return Ok(response.leases.iter().map(|lease| (lease.id, lease.ttl)).collect());
         }
         let calls = stream::iter(ids).map(|id| {
             let request = etcd::LeaseTimeToLiveRequest { id, keys: false };
             rpc!(self.client, self.timeout, LeaseClient.lease_time_to_live(request))
         });
-        let answers: Vec<_> = calls.buffered(LEASE_CALLS_MAX).try_collect().await?;
-        let alive = answers.iter().filter(|answer| answer.granted_ttl > 0);
-        Ok(alive.map(|answer| (answer.id, answer.granted_ttl)).collect())
+        let responses: Vec<_> = calls.buffered(LEASE_CALLS_MAX).try_collect().await?;
+        let alive = responses.iter().filter(|response| response.granted_ttl > 0);
+        Ok(alive.map(|response| (response.id, response.granted_ttl)).collect())
     }
 
-    /// HashKV at a revision, and the compact revision that it depends on. `None` if the server cannot compute it.
+    /// Returns the HashKV at `revision` and the compact revision that the hash depends on, or
+    /// `None` if the server cannot compute the hash.
     pub async fn hash(&self, revision: i64) -> Result<Option<(u32, i64)>, Status> {
-        // The compact revision itself can only be hashed as "the newest".
-        for asked in [revision, 0] {
-            let answer = match self.protocol {
+        // The compact revision itself can be hashed only as revision 0, which means the newest
+        // revision.
+        for hash_at in [revision, 0] {
+            let response = match self.protocol {
                 Protocol::Native => {
                     let request =
-                        pb::KeyspaceProbeRequest { hash_revision: Some(asked), ..self.request() };
-                    let answer =
+                        pb::KeyspaceProbeRequest { hash_revision: Some(hash_at), ..self.request() };
+                    let response =
                         rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.probe(request)).await;
-                    answer.map(|it| (it.hash, it.compact_revision, it.revision))
+                    response.map(|it| (it.hash, it.compact_revision, it.revision))
                 }
                 Protocol::Etcd => {
-                    let request = etcd::HashKvRequest { revision: asked };
-                    let answer =
+                    let request = etcd::HashKvRequest { revision: hash_at };
+                    let response =
                         rpc!(self.client, SCAN_TIMEOUT, MaintenanceClient.hash_kv(request)).await;
-                    answer.map(|it| {
+                    response.map(|it| {
                         (it.hash, it.compact_revision, it.header.unwrap_or_default().revision)
                     })
                 }
                 Protocol::Frozen => break,
             };
-            match answer {
+            match response {
                 Ok((hash, compact_revision, newest)) => {
                     return Ok(
-                        (asked != 0 || newest == revision).then_some((hash, compact_revision))
+                        (hash_at != 0 || newest == revision).then_some((hash, compact_revision))
                     );
                 }
                 Err(status) if is_compacted(&status) => {}
@@ -279,25 +292,27 @@ impl Source {
         Ok(None)
     }
 
-    /// With etcd's API: whether everything before `revision` has been compacted.
+    /// Returns whether all revisions before `revision` have been compacted. Always false unless the
+    /// protocol is `Protocol::Etcd`.
     pub async fn is_oldest(&self, revision: i64) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd || revision <= 1 {
             return Ok(false);
         }
         match self.range(ALL_KEYS, revision - 1).await {
             Err(status) if is_compacted(&status) => Ok(true),
-            answer => answer.map(|_| false),
+            response => response.map(|_| false),
         }
     }
 
-    /// Whether the keyspace shows that the put `expected` (see `state::witness`) never happened in it.
+    /// Returns whether the keyspace's data proves that the put `expected` (see `state::witness`)
+    /// never happened in it.
     pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd && self.id != DEFAULT {
             return Ok(false);
         }
         match self.range(expected.key.clone(), expected.mod_revision).await {
             Err(status) if is_compacted(&status) => {}
-            answer => return Ok(answer?.kvs.first().map(witness).as_ref() != Some(expected)),
+            response => return Ok(response?.kvs.first().map(witness).as_ref() != Some(expected)),
         }
         let current = self.range(expected.key.clone(), 0).await?.kvs;
         Ok(current.first().is_some_and(|kv| {
@@ -307,7 +322,7 @@ impl Source {
         }))
     }
 
-    /// Downloads a snapshot whose default keyspace is this keyspace.
+    /// Downloads a snapshot to `scratch`. The followed keyspace is the snapshot's default keyspace.
     pub async fn snapshot(&self, scratch: &ScratchFile) -> Result<(), Status> {
         let request = pb::KeyspaceExportRequest { name: self.name.clone() };
         let mut chunks = match rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.export(request)).await
@@ -323,11 +338,11 @@ impl Source {
         };
         let local = |error: super::Error| Status::internal(error.to_string());
         let mut file = SnapshotFile::create(scratch).map_err(local)?;
-        while let Some(chunk) = self.admin.within_time(SCAN_TIMEOUT, chunks.message()).await? {
+        while let Some(chunk) = self.admin.with_timeout(SCAN_TIMEOUT, chunks.message()).await? {
             file.append(&chunk.blob).map_err(local)?;
             yield_now().await;
         }
-        match file.has_right_checksum() {
+        match file.checksum_matches() {
             true => Ok(()),
             false => Err(Status::data_loss("the snapshot does not match its checksum")),
         }
@@ -372,7 +387,8 @@ fn ended() -> Status {
 }
 
 pub struct Watch {
-    /// With its connection, which must outlive a renewal of the token.
+    /// The stream and its connection, which is kept open even if the client reconnects to renew its
+    /// token.
     stream: Option<(Streaming<etcd::WatchResponse>, Connection)>,
     /// Events of a revision that may continue in the next fragment.
     partial: Vec<Event>,
@@ -380,7 +396,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The next whole revisions, or `None` if they have been compacted. Safe to cancel.
+    /// Returns the next complete revisions with their events, or `None` if they have been
+    /// compacted. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
         let Some((stream, _)) = &mut self.stream else { return std::future::pending().await };
         let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
@@ -412,7 +429,8 @@ impl Watch {
     }
 }
 
-/// The event without the fields in which servers differ, so that its digest is the same from all of them.
+/// Clears the event fields that differ between server implementations, so that the event's digest
+/// is the same for all servers.
 fn canonical(event: Event) -> Event {
     let is_delete = is_delete(&event);
     let kv = event.kv.map(|kv| match is_delete {
@@ -422,15 +440,16 @@ fn canonical(event: Event) -> Event {
     Event { r#type: event.r#type, kv, prev_kv: None }
 }
 
-/// Detects changes of users and roles through etcd's API, which has no watch for them.
+/// Detects changes to users and roles by polling etcd's API, which cannot watch them.
 ///
-/// etcd passes every auth RPC through its Raft log, even those that only read. They are therefore only called
-/// when the log has grown by more than this poller's own entries.
+/// etcd passes every auth RPC through its Raft log, even a read-only RPC. The poller therefore
+/// calls these RPCs only when the Raft log has grown by more than the poller's own entries.
 pub struct UsersPoller {
-    /// The Raft index at which `version` is known to hold.
+    /// The Raft index at which `version` is known to be current.
     index: Option<u64>,
     pub version: u64,
-    /// For etcd 3.4, which does not show password changes: differs between processes, so each takes a base.
+    /// A random value per process that is mixed into `version` for etcd 3.4. That release does not
+    /// expose password changes, so each process must take a new base.
     salt: u64,
 }
 
@@ -439,7 +458,7 @@ impl UsersPoller {
         UsersPoller { index: None, version: 0, salt }
     }
 
-    /// Updates `version`. Returns how many Raft entries that may have cost.
+    /// Updates `version`. Returns the maximum number of Raft entries that the poll added.
     pub async fn poll(&mut self, source: &Source) -> Result<u64, Status> {
         let (client, timeout) = (&source.client, source.timeout);
         let raft_index = || rpc!(client, timeout, MaintenanceClient.status(etcd::StatusRequest {}));
@@ -458,7 +477,8 @@ impl UsersPoller {
         Ok(entries)
     }
 
-    /// For etcd 3.4, which has no AuthStatus: a checksum of all that it shows, and the number of Raft entries used.
+    /// Fallback for etcd 3.4, which has no AuthStatus. Returns a checksum of all auth state that
+    /// the API exposes, and the number of Raft entries that the reads added.
     async fn digest(&self, source: &Source) -> Result<(u64, u64), Status> {
         use prost::Message as _;
         let (client, timeout) = (&source.client, source.timeout);
@@ -478,7 +498,8 @@ impl UsersPoller {
             shown.extend(etcd::AuthRoleGetResponse { header: None, ..role.await? }.encode_to_vec());
         }
         if !users.users.is_empty() {
-            // A request without a user name is refused either way, and the refusal says whether auth is enabled.
+            // Authenticating without a user name always fails, and the error text shows whether
+            // auth is enabled.
             let request = etcd::AuthenticateRequest::default();
             let refusal = rpc!(client, timeout, AuthClient.authenticate(request)).await.err();
             shown.push(u8::from(refusal.is_some_and(|it| it.message().contains("not enabled"))));

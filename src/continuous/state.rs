@@ -1,4 +1,4 @@
-//! What records do to the state. The backup process and all readers share this one definition.
+//! Applies records to a `State`. The backup process and all readers share this code.
 
 use super::format::{Change, DEFAULT, Entry, KeyspaceState, Record, Settings, State, Users};
 use crate::api::proto::mvccpb::event::EventType;
@@ -14,7 +14,7 @@ use ring::digest::{Context, SHA256};
 use std::ops::RangeInclusive;
 
 impl State {
-    /// Applies a record of segment `sequence`.
+    /// Applies `record`, which belongs to the segment with number `sequence`.
     pub fn apply(&mut self, record: &Record, sequence: u64) {
         let Some(entry) = &record.entry else { return };
         match entry {
@@ -40,7 +40,8 @@ impl State {
         self.keyspaces.get(&DEFAULT).is_some_and(|keyspace| keyspace.base.is_some())
     }
 
-    /// Whether this moment can be restored: for the named keyspace, or else for the whole cluster.
+    /// Returns whether this state is covered: for the keyspace named `only`, or for all keyspaces
+    /// if `only` is `None`.
     pub fn is_covered(&self, only: Option<&str>) -> bool {
         match only {
             Some(name) => self.find(name).is_some_and(|(_, keyspace)| keyspace.is_covered()),
@@ -52,7 +53,8 @@ impl State {
 impl KeyspaceState {
     fn apply(&mut self, entry: &Entry, sequence: u64) {
         match entry {
-            // Changes of a new chain are recorded before its first base, and take effect with it.
+            // Changes of a new chain are recorded before the chain's first base. They are skipped
+            // here, and take effect with that base's record.
             Entry::Change(change) if self.chain() == Some(change.chain) => {
                 self.revision = change.revision;
                 self.digest = self.digest.wrapping_add(change.digest());
@@ -93,7 +95,8 @@ impl KeyspaceState {
         self.base.is_some() && self.stall.is_none()
     }
 
-    /// The segments that hold the revisions between the base and this state, if there are any.
+    /// Returns the sequence numbers of the segments that hold the revisions between the base and
+    /// this state, or `None` if there are no such revisions.
     pub fn needed_segments(&self) -> Option<RangeInclusive<u64>> {
         let base = self.base.filter(|base| base.revision < self.revision)?;
         Some(base.sequence..=self.last_sequence)
@@ -109,15 +112,16 @@ impl Change {
         u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes"))
     }
 
-    /// `None` if an event is not one that a server can send for this revision.
+    /// Converts the events to key versions. Returns `None` if the revision or any of its events is
+    /// invalid.
     pub fn versions(&self) -> Option<Vec<Version>> {
         let version = |(sub, event): (usize, &Event)| {
             let kv = event.kv.as_ref().filter(|kv| !kv.key.is_empty())?;
-            let is_sound = match is_delete(event) {
+            let is_valid = match is_delete(event) {
                 true => kv.lease == 0,
                 false => kv.version >= 1 && (1..=self.revision).contains(&kv.create_revision),
             };
-            is_sound.then(|| Version {
+            is_valid.then(|| Version {
                 revision: Revision::new(self.revision, sub as i64),
                 create: kv.create_revision,
                 version: kv.version,
@@ -135,7 +139,8 @@ pub fn is_delete(event: &Event) -> bool {
     event.r#type == EventType::Delete as i32
 }
 
-/// See `KeyspaceState::witness`. It shares no buffer with `put`.
+/// Returns a copy of `put` with the value replaced by its CRC-32, for `KeyspaceState::witness`. The
+/// copy shares no buffer with `put`.
 pub fn witness(put: &KeyValue) -> KeyValue {
     KeyValue {
         key: Bytes::copy_from_slice(&put.key),

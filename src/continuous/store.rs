@@ -1,4 +1,4 @@
-//! Where a backup is kept, and the scratch space for working on it.
+//! The object store that holds a backup, and the local scratch directory for temporary files.
 
 use super::Error;
 use crate::io::{BoxFutureRef, Disk, File, OpenMode};
@@ -8,7 +8,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Limit on a decompressed segment: many times what a backup process buffers.
+/// Maximum size of a decompressed segment. It is many times the amount that a backup process
+/// buffers.
 const DECOMPRESSED_BYTES_MAX: usize = 512 << 20;
 
 /// Receives an object's bytes in order.
@@ -18,21 +19,21 @@ pub type Chunks<'a> = &'a mut (dyn Iterator<Item = Result<Bytes, String>> + Send
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// `<history>/<file>`.
+    /// The object's name, `<history>/<file>`.
     pub name: String,
     pub bytes: u64,
 }
 
-/// A directory or a bucket. Errors are messages for the operator.
+/// Storage for a backup, such as a directory or a bucket. Errors are messages for the operator.
 pub trait ObjectStore: Send + Sync {
-    /// All objects, in any order.
+    /// Lists all objects, in any order.
     fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>>;
     /// Passes the whole object to `sink`, and stops at the first error of the sink.
     fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>>;
-    /// Creates or replaces an object atomically: readers never see a part of it.
+    /// Creates or replaces an object atomically, so that readers never see a partial object.
     fn put<'a>(&'a self, name: &'a str, chunks: Chunks<'a>)
     -> BoxFutureRef<'a, Result<(), String>>;
-    /// Succeeds if the object does not exist.
+    /// Deletes an object. Succeeds if the object does not exist.
     fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>>;
 }
 
@@ -45,7 +46,7 @@ pub struct Location {
     pub scratch: PathBuf,
 }
 
-/// A file that is removed when this is dropped.
+/// A temporary file that is removed on drop.
 pub(super) struct ScratchFile {
     pub disk: Arc<dyn Disk>,
     pub path: PathBuf,
@@ -64,7 +65,8 @@ impl Drop for ScratchFile {
 }
 
 impl Location {
-    /// Reserves a name, and removes what a killed process has left under it.
+    /// Returns the scratch file `name` without creating it, and removes any file that a killed
+    /// process left at that path.
     pub(super) fn scratch_file(&self, name: &str) -> ScratchFile {
         let path = self.scratch.join(name);
         let _ = self.disk.unlink(&path);
@@ -84,7 +86,7 @@ impl Location {
     ) -> Result<(), Error> {
         let (mut decoder, mut failure) = (GzDecoder::new(Vec::new()), None);
         let mut decode = |chunk: Bytes| {
-            // Small steps bound what one step can expand to.
+            // Decompress in small steps, to limit the memory that one step can expand to.
             for step in chunk.chunks(8 << 10) {
                 decoder.write_all(step).map_err(|error| Error::damaged(name, error))?;
                 if decoder.get_ref().len() >= 256 << 10 {
@@ -102,7 +104,7 @@ impl Location {
         out(&decoder.finish().map_err(|error| Error::damaged(name, error))?)
     }
 
-    /// A compressed object that fits in memory.
+    /// Downloads and decompresses an object into memory, up to `DECOMPRESSED_BYTES_MAX`.
     pub(super) async fn read(&self, name: &str) -> Result<Bytes, Error> {
         let mut all = Vec::new();
         let mut append = |bytes: &[u8]| {
@@ -121,7 +123,7 @@ impl Location {
     }
 }
 
-/// An object store for tests and the simulator.
+/// An in-memory object store for tests and the simulator.
 #[cfg(any(test, feature = "inside"))]
 #[derive(Debug, Default)]
 pub struct MemoryStore(pub std::sync::Mutex<std::collections::BTreeMap<String, Bytes>>);

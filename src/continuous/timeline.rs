@@ -1,4 +1,5 @@
-//! Which times a history covers, and where in its segments a time or a revision is found.
+//! Computes which times a history covers, and finds the state for a given time or revision in its
+//! segments.
 
 use super::Error;
 use super::format::{Base, DEFAULT, Entry, State};
@@ -6,7 +7,7 @@ use super::history::{History, Run};
 use super::store::Location;
 use std::collections::BTreeMap;
 
-/// A time during which the backup process ran, but one keyspace was not covered.
+/// A period in which the backup process was running, but one keyspace was not covered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
     pub keyspace: String,
@@ -15,7 +16,7 @@ pub struct Outage {
     pub reason: String,
 }
 
-/// Both ends are included.
+/// A covered period of one run, including both ends.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
     /// An index into `History::runs`.
@@ -28,17 +29,18 @@ pub struct Span {
 pub struct Timeline {
     pub covered: Vec<Span>,
     pub outages: Vec<Outage>,
-    /// Of the default keyspace.
-    pub bases: BTreeMap<Base, Reach>,
+    /// The bases of the default keyspace.
+    pub bases: BTreeMap<Base, RestorableRange>,
 }
 
-/// What can be restored from a base.
+/// The range of states that can be restored from a base.
 #[derive(Debug)]
-pub struct Reach {
-    /// Later than the base's own if the states before have expired.
+pub struct RestorableRange {
+    /// The oldest restorable revision. It is newer than the base's own revision if earlier states
+    /// have expired.
     pub first_revision: i64,
     pub from_ms: u64,
-    /// Absent if the base has no successor.
+    /// The newest restorable revision, or `None` if no later base exists.
     pub last_revision: Option<i64>,
 }
 
@@ -49,8 +51,8 @@ pub struct Point {
 }
 
 impl History {
-    /// The coverage of the runs that `wanted` selects: of the named keyspace, or else of the whole cluster. Reads
-    /// only the segments with transitions.
+    /// Computes the coverage of the runs selected by `wanted`, for the keyspace named `only` or
+    /// else for all keyspaces. Reads only an initial checkpoint and the segments with transitions.
     pub async fn timeline(
         &self,
         location: &Location,
@@ -59,7 +61,7 @@ impl History {
     ) -> Result<Timeline, Error> {
         let mut timeline = Timeline::default();
         for (index, run) in self.runs.iter().enumerate().filter(|(_, run)| wanted(run)) {
-            let mut walk = Walk {
+            let mut builder = TimelineBuilder {
                 timeline: &mut timeline,
                 run: index,
                 only,
@@ -70,7 +72,7 @@ impl History {
             for at in run.retained() {
                 let name = run.segment(at);
                 if state.is_some() && !run.is_consecutive(at) {
-                    walk.close(run.segment(at - 1).until_ms);
+                    builder.close(run.segment(at - 1).until_ms);
                     state = None;
                 }
                 if !if state.is_some() { name.has_transitions } else { name.has_checkpoint } {
@@ -79,7 +81,7 @@ impl History {
                 let segment = self.read(location, name).await?;
                 let state = state.get_or_insert_with(|| {
                     let state = segment.checkpoint.unwrap_or_default();
-                    walk.step(&state, name.from_ms);
+                    builder.step(&state, name.from_ms);
                     state
                 });
                 for record in &segment.records {
@@ -88,21 +90,21 @@ impl History {
                     };
                     let replaced = state.keyspaces.get(&DEFAULT).and_then(|it| it.base);
                     if let (Entry::Base(new), DEFAULT) = (entry, record.keyspace) {
-                        let bases = &mut walk.timeline.bases;
+                        let bases = &mut builder.timeline.bases;
                         if let Some(old) = replaced.and_then(|old| bases.get_mut(&old)) {
                             old.last_revision = Some(new.previous_revision);
                         }
                         let (first_revision, from_ms) = (new.base.revision, new.base.time_ms);
                         bases.insert(
                             new.base,
-                            Reach { first_revision, from_ms, last_revision: None },
+                            RestorableRange { first_revision, from_ms, last_revision: None },
                         );
                     }
                     state.apply(record, name.sequence);
-                    walk.step(state, record.time_ms);
+                    builder.step(state, record.time_ms);
                 }
             }
-            walk.close(run.until_ms);
+            builder.close(run.until_ms);
         }
         Ok(timeline)
     }
@@ -125,9 +127,9 @@ impl History {
         Ok(Point { time_ms, state })
     }
 
-    /// The last moment at which the keyspace `name` had a base and, if one is given, was at `revision`. Moments
-    /// that are covered (see `State::is_covered` for `only`) are preferred.
-    pub async fn last_moment(
+    /// Returns the last point at which keyspace `name` had a base and was at `revision`, if one is
+    /// given. Prefers points that are covered according to `State::is_covered(only)`.
+    pub async fn last_point(
         &self,
         location: &Location,
         (name, revision): (&str, Option<i64>),
@@ -150,7 +152,8 @@ impl History {
                 }
                 let search = Search { run: run_index, name, revision, only };
                 let (found, last_id) = self.search(location, &search, range, checkpoint).await?;
-                // Revisions refer to the newest keyspace of the name, not to a deleted one before it.
+                // If the name was reused, a revision refers to the newest keyspace with that name,
+                // not to a deleted predecessor.
                 keyspace_id = keyspace_id.or(last_id);
                 if let Some(found) = found.filter(|found| Some(found.keyspace) == keyspace_id)
                     && (found.is_covered || best.is_none())
@@ -181,7 +184,8 @@ impl History {
         Ok(Some(Point { time_ms: found.time_ms, state }))
     }
 
-    /// The best moment within the segments of one checkpoint, and the last ID that the name had in them.
+    /// Searches the segments in `range`, starting from their checkpoint `state`. Returns the best
+    /// match, and the last keyspace ID that the name had in those segments.
     async fn search(
         &self,
         location: &Location,
@@ -194,7 +198,8 @@ impl History {
             let name = run.segment(at);
             let segment = self.read(location, name).await?;
             let end_ms = if at == run.last() { run.until_ms } else { name.until_ms };
-            // Between a new chain's base and its first recorded state, any revision can be restored.
+            // When a new chain starts, any revision between its base and its first recorded state
+            // can be restored.
             let mut begins_chain = None;
             for records in 0..=segment.records.len() {
                 let next = segment.records.get(records);
@@ -244,7 +249,7 @@ struct Search<'a> {
     only: Option<&'a str>,
 }
 
-/// The moment after the first `records` records of a segment.
+/// A search result: the position after the first `records` records of a segment.
 struct Found {
     run: usize,
     segment: usize,
@@ -255,16 +260,16 @@ struct Found {
 }
 
 /// Turns the successive states of one run into spans and outages.
-struct Walk<'a> {
+struct TimelineBuilder<'a> {
     timeline: &'a mut Timeline,
     run: usize,
     only: Option<&'a str>,
-    /// Since when the state has been covered.
+    /// Start time of the current covered span, or `None` while the state is not covered.
     open: Option<u64>,
     stalls: BTreeMap<u64, Outage>,
 }
 
-impl Walk<'_> {
+impl TimelineBuilder<'_> {
     fn step(&mut self, state: &State, time_ms: u64) {
         if state.is_covered(self.only) {
             self.open.get_or_insert(time_ms);
@@ -275,10 +280,11 @@ impl Walk<'_> {
             && let Some(base) = default.base
         {
             let reach =
-                Reach { first_revision: default.revision, from_ms: time_ms, last_revision: None };
+                RestorableRange { first_revision: default.revision, from_ms: time_ms, last_revision: None };
             self.timeline.bases.entry(base).or_insert(reach);
         }
-        // Only while the default keyspace is covered: otherwise the whole cluster was out of reach.
+        // Report outages only while the default keyspace is covered. Otherwise the whole cluster
+        // was unreachable.
         let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|it| it.is_covered());
         let stall = |id: &u64| state.keyspaces.get(id)?.stall.as_ref().filter(|_| is_connected);
         let ended = self.stalls.extract_if(.., |id, _| stall(id).is_none());

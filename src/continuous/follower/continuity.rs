@@ -1,7 +1,7 @@
-//! Whether a server continues the history that the backup has of a keyspace, and the anchor that lets the next
-//! connection prove it.
+//! Verifies that a server continues the backed-up history of a keyspace, and maintains the anchor
+//! that the next connection uses for this check.
 
-use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, SILENCE, Stop};
+use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, WATCH_IDLE_TIMEOUT, Stop};
 use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
 use crate::continuous::source::{Probe, Protocol, Watch};
 use crate::io::yield_now;
@@ -9,7 +9,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Revisions after which the anchor is renewed. A proof reads those after the anchor again.
+/// Number of revisions after which the anchor is refreshed. A continuity check re-reads all
+/// revisions after the anchor.
 const ANCHOR_REVISIONS: i64 = 100_000;
 
 impl Follower<'_> {
@@ -36,14 +37,16 @@ impl Follower<'_> {
         })
     }
 
-    /// Continues the stored chain if the server provably has the same history: the same hash at the anchor, and
-    /// the same revisions after it. `None` if that can be neither proven nor disproven.
+    /// Resumes the stored chain if the server has the same hash at the anchor and the same
+    /// revisions after it. Returns `Stop::Diverged` if they differ, and `None` if they cannot be
+    /// compared.
     pub(super) async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
         let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
         let mut watch = self.source.watch(anchor.revision + 1).await?;
         match self.source.hash(anchor.revision).await? {
             Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
-            // A compaction changes the hash. etcd may also answer with one that it cached before a compaction.
+            // The hashes are not comparable: a compaction changes the hash, and etcd may also
+            // return a hash that it cached before a compaction.
             Some((_, compacted))
                 if compacted > anchor.compact_revision
                     || compacted < anchor.compact_revision
@@ -62,7 +65,7 @@ impl Follower<'_> {
         }
         let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
         while revision < stored.revision {
-            let Some(batch) = self.source.client.within_time(SILENCE, watch.next()).await? else {
+            let Some(batch) = self.source.client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await? else {
                 return Ok(None);
             };
             for (next, events) in batch {
@@ -95,13 +98,14 @@ impl Follower<'_> {
         Ok(Some(watch))
     }
 
-    /// Begins a chain after `head`. Nothing recorded earlier is ever combined with it.
+    /// Starts a new chain after revision `server_revision`. A restore never combines the new chain with
+    /// earlier records.
     pub(super) async fn begin_chain(
         &self,
         stored: &KeyspaceState,
-        head: i64,
+        server_revision: i64,
     ) -> Result<Watch, Stop> {
-        let watch = self.source.watch(head + 1).await?;
+        let watch = self.source.watch(server_revision + 1).await?;
         if let Some(witness) = &stored.witness
             && self.source.contradicts(witness).await?
         {
@@ -126,33 +130,36 @@ impl Follower<'_> {
             }
         });
         self.update(|progress| {
-            (progress.chain, progress.revision) = (self.shared.entropy.u64(), head);
+            (progress.chain, progress.revision) = (self.shared.entropy.u64(), server_revision);
             progress.is_anchor_due = true;
         });
         Ok(watch)
     }
 
+    /// Refreshes the anchor whenever it is missing or outdated.
     pub(super) async fn anchor(&self) -> Result<Infallible, Stop> {
         let clock = &*self.shared.clock;
         loop {
             self.wait(|progress| {
                 let is_outdated = |anchor: Anchor| {
-                    // Servers refuse to hash their compact revision once it is no longer the newest.
+                    // A server refuses to hash its compact revision once a newer revision exists.
                     let is_unusable = anchor.revision <= progress.compact_revision;
                     progress.revision - anchor.revision
                         > if is_unusable { 0 } else { ANCHOR_REVISIONS }
                 };
                 let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
-                is_due && progress.revision >= progress.head
+                is_due && progress.revision >= progress.server_revision
             })
             .await;
-            let permit = self.shared.proofs.acquire().await;
+            let permit = self.shared.hash_permits.acquire().await;
             let (began, (revision, digest)) =
                 (clock.now(), self.get(|it| (it.revision, it.digest)));
-            // Without an anchor the next reconnect takes a base; nothing is lost.
+            // Ignore a failure. Without an anchor the next reconnect takes a new base, so no data
+            // is lost.
             let hash = self.source.hash(revision).await.ok().flatten();
             drop(permit);
-            // The hash that etcd has cached for its compact revision names the compaction before that one.
+            // For its compact revision, etcd returns a cached hash that reports the previous
+            // compact revision, so detect that case separately.
             let is_oldest = self.source.is_oldest(revision).await?;
             self.update(|progress| {
                 if let Some((hash, compact_revision)) = hash {
@@ -161,12 +168,13 @@ impl Follower<'_> {
                 }
                 progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
             });
-            self.hurry.notify_one();
-            // The hash reads the whole keyspace: keep its share of the server's time small.
+            self.probe_now.notify_one();
+            // Hashing reads the whole keyspace, so pause for 20 times as long as the hash took to
+            // limit the load on the server.
             let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
-            let rest =
+            let throttle =
                 if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };
-            self.shared.sleep(pause + rest).await;
+            self.shared.sleep(pause + throttle).await;
         }
     }
 }

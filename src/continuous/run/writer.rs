@@ -1,4 +1,5 @@
-//! The backup process's side of the object store: segments and heartbeats, pruning, and the status for metrics.
+//! The backup process's background loops, which write segments and heartbeats, prune expired
+//! objects, and report the status for metrics.
 
 use super::{ATTEMPTS, Shared, TICK};
 use crate::continuous::follower::RETRY_INTERVAL;
@@ -12,17 +13,18 @@ use std::time::Duration;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// A segment is written when it reaches this size, whatever the lag.
+/// A segment is written as soon as it reaches this size, regardless of `Options::lag`.
 const SEGMENT_BYTES: usize = 8 << 20;
 
 impl Shared {
-    /// Returns only with `Options::once`, when the store keeps failing.
+    /// Writes segments and heartbeats as they become due. Returns only with `Options::once`, when
+    /// the object store keeps failing.
     pub(super) async fn keep_writing(&self) -> Error {
         let (mut written, mut failures) = (self.clock.now(), 0);
         loop {
             self.sleep(TICK).await;
             let heartbeat = self.with(|inner, now| {
-                if !inner.outbox.is_empty() || inner.is_proving(now) {
+                if !inner.outbox.is_empty() || inner.is_verifying(now) {
                     return None;
                 }
                 let journal = inner.journal.as_mut()?;
@@ -32,7 +34,7 @@ impl Shared {
                     || is_ahead
                     || !inner.is_finishing && (journal.is_urgent || waited >= self.options.lag);
                 if is_due && journal.has_pending() {
-                    inner.outbox.push_back(Arc::new(journal.cut(now)));
+                    inner.outbox.push_back(Arc::new(journal.seal(now)));
                 } else if !is_ahead && is_due && waited >= self.options.lag.max(STATUS_INTERVAL) {
                     return journal.heartbeat(now);
                 }
@@ -44,7 +46,8 @@ impl Shared {
             let began = self.clock.now();
             let result = match heartbeat {
                 Some((object, heartbeat, covered_ms)) => {
-                    // A lost heartbeat only delays coverage: the next segment includes its time.
+                    // A failed heartbeat is not retried. It only delays coverage, because the next
+                    // segment includes its time span.
                     written = began;
                     let result = self.location.put(&object, compress(&heartbeat)).await;
                     result.map(|()| {
@@ -71,14 +74,14 @@ impl Shared {
     }
 
     async fn write_outbox(&self) -> Result<(), Error> {
-        while let Some(cut) = self.with(|inner, _| inner.outbox.front().cloned()) {
-            self.location.put(&cut.object, compress(&cut.segment)).await?;
+        while let Some(sealed) = self.with(|inner, _| inner.outbox.front().cloned()) {
+            self.location.put(&sealed.object, compress(&sealed.segment)).await?;
             self.with(|inner, _| {
                 inner.outbox.pop_front();
-                inner.written_revisions.clone_from(&cut.revisions);
-                inner.covered_ms = cut.covered_ms.unwrap_or(inner.covered_ms);
+                inner.written_revisions.clone_from(&sealed.revisions);
+                inner.covered_ms = sealed.covered_ms.unwrap_or(inner.covered_ms);
             });
-            if cut.allows_pruning {
+            if sealed.allows_pruning {
                 self.prune_due.notify_one();
             }
             self.report();
@@ -102,7 +105,7 @@ impl Shared {
             until(&*self.clock, self.clock.now() + interval, self.prune_due.notified()).await;
             let began = self.clock.now();
             self.prune().await;
-            // Each pass lists the whole location.
+            // Each pass lists the whole location, so pause for 10 times as long as the pass took.
             self.sleep(STATUS_INTERVAL + (self.clock.now() - began) * 10).await;
         }
     }
@@ -114,7 +117,7 @@ impl Shared {
             Some((journal.history.clone(), pinned.unwrap_or(u64::MAX)))
         });
         let Some((history, pinned)) = current else { return };
-        // The newest segment may begin a millisecond in the future.
+        // Add a margin, because the newest segment may start one millisecond in the future.
         let horizon_ms = (self.clock.wall_ms() + 2).saturating_sub(millis(self.options.keep));
         if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
             self.with(|inner, _| inner.prune_failures += 1);
@@ -135,7 +138,7 @@ impl Shared {
             let mut status = Status { covered_ms, prune_failures, ..Status::default() };
             let Some(journal) = &mut inner.journal else { return status };
             journal.expire(now);
-            let oldest = inner.outbox.front().map(|cut| cut.since).or(journal.pending_since);
+            let oldest = inner.outbox.front().map(|sealed| sealed.since).or(journal.pending_since);
             status.lag = oldest.map_or(Duration::ZERO, |since| now.mono - since);
             status.alive_ms =
                 journal.liveness.values().map(|it| it.confirmed_ms).max().unwrap_or(0);
