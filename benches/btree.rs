@@ -1,10 +1,11 @@
-//! The forest's hot paths: appends, random puts, lookups in memory, scans.
+//! Benchmarks of the B+tree's hot paths: appends, random puts, in-memory lookups, scans and
+//! checkpoints.
 //!
 //! `cargo bench --features inside --bench btree -- --quick`
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a benchmark looks at the real clock and works on real files"
+    reason = "benchmarks use the real clock and real files"
 )]
 
 use bytes::Bytes;
@@ -20,14 +21,14 @@ use std::time::{Duration, Instant};
 
 const KIND: TreeKind = TreeKind(1);
 
-/// The keyspace's key by revision: main and sub, big-endian.
+/// Returns a key of the MVCC history tree: the main and sub revision, big-endian.
 fn revision(n: u64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&n.to_be_bytes());
     key
 }
 
-/// A key of a registry, as clients choose them.
+/// Returns a typical client key, in the style of Kubernetes.
 fn name(n: u64) -> Vec<u8> {
     format!("/registry/pods/default/pod-{n:08}").into_bytes()
 }
@@ -51,7 +52,7 @@ fn puts(c: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     let value = Bytes::from(vec![7; 300]);
 
-    // A fresh tree every so often: what a checkpoint costs is measured apart.
+    // Start a fresh tree every 50,000 puts instead of checkpointing, which is measured separately.
     let appends = |count: u64, views: bool| {
         let mut spent = Duration::ZERO;
         let mut left = count;

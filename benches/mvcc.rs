@@ -1,9 +1,9 @@
-//! What one keyspace costs: a put, a get, a range of 100, a txn as Kubernetes writes it, and the
-//! watch hub's share of an event. In memory: no checkpoint runs.
+//! Benchmarks of one keyspace: a put, a get, a range of 100 keys, a Kubernetes-style txn, and
+//! publishing an event through the watch hub. All data stays in memory, and no checkpoint runs.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a benchmark looks at the real clock and works on real files"
+    reason = "benchmarks use the real clock and real files"
 )]
 
 use bytes::Bytes;
@@ -18,11 +18,11 @@ use quorate::types::{GroupId, KeyRange, LogIndex, Term};
 use std::hint::black_box;
 
 const KEYS: u64 = 30_000;
-/// As many commands share a view as typically share a sync.
+/// Number of commands applied between two views, chosen to match a typical WAL batch.
 const BATCH: u64 = 20;
 
 fn key(n: u64) -> Bytes {
-    // A walk over all keys that jumps: multiplication by a number prime to the count.
+    // Multiplying by a number coprime to `KEYS` visits every key in a scattered order.
     Bytes::from(format!("/registry/pods/default/pod-{:06}", n.wrapping_mul(7919) % KEYS))
 }
 
@@ -49,7 +49,7 @@ impl Bench {
         self.index += 1;
         let at = ApplyContext { index: LogIndex(self.index), term: Term(1) };
         let applied = self.keyspace.apply(command, &at).expect("memory does not fail");
-        // As a member does it: old revisions go, a batch shares a view.
+        // Compact old revisions periodically, as a running member does.
         if self.index.is_multiple_of(100_000) {
             let revision = self.keyspace.revision() - 1000;
             self.index += 1;

@@ -1,11 +1,11 @@
-//! What consensus itself costs: one round of propose, append, acknowledge, commit and apply over
-//! three replicas, with a disk that is instant and a network that is a queue.
+//! Benchmarks the CPU cost of consensus: one round of propose, append, acknowledge, commit and
+//! apply on three replicas. Disk writes complete instantly, and the network is an in-memory queue.
 //!
 //! `cargo bench --features inside --bench raft`
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a benchmark looks at the real clock and works on real files"
+    reason = "benchmarks use the real clock and real files"
 )]
 
 use bytes::Bytes;
@@ -16,7 +16,8 @@ use std::collections::VecDeque;
 use std::hint::black_box;
 
 const NODES: u64 = 3;
-/// Entries kept in the logs: enough that the cache is what it is in production, not ever growing.
+/// Number of entries kept in each Raft log, so that the entry cache has a realistic size and does
+/// not grow without limit.
 const KEEP: u64 = 5_000;
 
 struct Cluster {
@@ -47,7 +48,7 @@ impl Cluster {
         cluster
     }
 
-    /// One input and everything that follows from it.
+    /// Steps replica `id` with `input`, then processes the resulting effects until none are left.
     fn run(&mut self, id: NodeId, input: Input) {
         self.inputs.push_back((id, input));
         while let Some((id, input)) = self.inputs.pop_front() {
@@ -111,13 +112,14 @@ fn rounds(c: &mut Criterion) {
     group.finish();
 }
 
-/// A tick of a replica that has nothing to do: what every group costs while it is not quiet.
+/// Measures one tick of an idle leader, which is the cost of every group that is not quiesced.
 fn ticks(c: &mut Criterion) {
     let mut cluster = Cluster::new();
     let mut effects = Effects::new();
     c.bench_function("raft/tick of a leader of 3", |b| {
         b.iter(|| {
-            // Heartbeats' answers are what keeps it in office.
+            // `run` also delivers the heartbeat responses, without which the leader would step
+            // down.
             cluster.run(NodeId(1), Input::Tick);
             effects.drain().for_each(drop);
         });

@@ -1,12 +1,14 @@
-//! What appending to the log costs, on a real disk: batches of 1, 20 and 200 entries of 300
-//! bytes, with the sync (what a commit waits for) and without it (what the processor does).
+//! Benchmarks WAL appends on a real disk, in batches of 1, 20 and 200 entries of 300 bytes. Each
+//! batch size runs with fsync (the commit latency) and without it (the CPU cost).
 //!
-//! `cargo bench --features inside --bench wal`; `WAL_BENCH_DIR` says on which disk (else the system's temporary
-//! directory, which may be memory).
+//! `cargo bench --features inside --bench wal`
+//!
+//! `WAL_BENCH_DIR` selects the directory. The default is the system's temporary directory, which
+//! may be a tmpfs.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a benchmark looks at the real clock and works on real files"
+    reason = "benchmarks use the real clock and real files"
 )]
 
 use bytes::Bytes;
@@ -19,7 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const ENTRY_BYTES: usize = 300;
-/// Entries kept after the newest, so that segments are recycled as in a running member.
+/// Number of recent entries that a trim keeps. Trimming makes the WAL recycle segments, as it does
+/// in a running member.
 const KEPT_ENTRIES: u64 = 5_000;
 
 struct Log {

@@ -1,7 +1,9 @@
-//! How far the store file is behind the acknowledged writes, and what a put costs the device.
+//! Measures how far the store file lags behind the acknowledged writes, and the bytes written to
+//! the device per put.
 //!
-//! The age is measured from outside, so it works with any build: a probe writes a key every 20 ms and notes
-//! the revision and the time of each reply, and the first member's file is opened to see which revision it holds.
+//! The lag is measured from outside the server, so it works with any build. A probe writes a key
+//! every 20 ms and records the revision and time of each response, then opens the first member's
+//! store file to read its revision.
 
 use crate::cluster::{Cluster, Kind};
 use crate::grpc::Connection;
@@ -63,13 +65,14 @@ pub async fn run(options: &Options) {
     }
 }
 
-/// Overwrites random keys for `seconds`. The device's bytes include the checkpoint that follows the last put.
+/// Overwrites random keys for `seconds`. The device bytes include the checkpoint that follows the
+/// last put.
 async fn measure(cluster: &Cluster, keys: u64, is_steady: bool, seconds: f64) -> Round {
     let address = &cluster.addresses()[0];
     let file = cluster.members()[0].data_dir.join("member/snap/db");
     let probe = Connection::open(address).await.expect("a connection");
-    wait_until_saved(&probe, &file).await;
-    let before_mb = written_mb(cluster.folder());
+    wait_until_checkpointed(&probe, &file).await;
+    let before_mb = written_mb(cluster.dir());
     let (began, puts) = (Instant::now(), Rc::new(Cell::new(0_u64)));
     let end = began + Duration::from_secs_f64(seconds);
     // The probe's puts are part of the steady rate.
@@ -116,18 +119,18 @@ async fn measure(cluster: &Cluster, keys: u64, is_steady: bool, seconds: f64) ->
         task.await.expect("a client ends by itself");
     }
     let per_second = puts.get() as f64 / began.elapsed().as_secs_f64();
-    wait_until_saved(&probe, &file).await;
-    let device_bytes = (written_mb(cluster.folder()) - before_mb) * 1e6 / puts.get() as f64;
+    wait_until_checkpointed(&probe, &file).await;
+    let device_bytes = (written_mb(cluster.dir()) - before_mb) * 1e6 / puts.get() as f64;
     Round { per_second, age_seconds: age.as_secs_f64(), device_bytes }
 }
 
-/// `None` if a checkpoint got in the way of reading it.
+/// Returns the revision in the store file, or `None` if a concurrent checkpoint made the read fail.
 fn stored_revision(file: &Path) -> Option<i64> {
     let store = Store::open_to_read(Arc::new(OsDisk), file, StoreOptions::default()).ok()?;
     Some(Keyspace::open(GroupId::ROOT, &store).ok()?.revision())
 }
 
-async fn wait_until_saved(connection: &Connection, file: &Path) {
+async fn wait_until_checkpointed(connection: &Connection, file: &Path) {
     let (revision, began) = (loads::revision(connection).await, Instant::now());
     while stored_revision(file) < Some(revision) {
         assert!(began.elapsed() < Duration::from_secs(60), "an idle member saves its writes");

@@ -1,4 +1,4 @@
-//! Clusters of real processes on loopback, etcd's and Quorate's alike.
+//! Runs clusters of real etcd or Quorate processes on the loopback interface.
 
 use crate::harness::{self, Member};
 use std::path::Path;
@@ -21,11 +21,11 @@ impl Kind {
     }
 }
 
-/// One running cluster. Dropping it ends the processes it started, in an orderly way.
+/// A running cluster. Dropping it stops its processes gracefully.
 pub struct Cluster {
     pub kind: Kind,
     inner: harness::Cluster,
-    /// Whether clients come with TLS.
+    /// Whether clients connect with TLS.
     secure: bool,
 }
 
@@ -48,18 +48,18 @@ impl Cluster {
         Cluster { kind, inner, secure }
     }
 
-    /// As URLs.
+    /// Returns the members' client URLs.
     pub fn addresses(&self) -> Vec<String> {
         let scheme = if self.secure { "https" } else { "http" };
         self.inner.members.iter().map(|member| format!("{scheme}://{}", member.client())).collect()
     }
 
-    /// Where all data is.
-    pub fn folder(&self) -> &Path {
+    /// Returns the directory that holds all members' data.
+    pub fn dir(&self) -> &Path {
         self.inner.dir.path()
     }
 
-    /// The size of the first member's store.
+    /// Returns the size of the first member's store file in MB.
     pub fn store_mb(&self) -> f64 {
         let store = self.inner.members[0].data_dir.join("member/snap/db");
         std::fs::metadata(store).map_or(0, |meta| meta.len()) as f64 / 1e6
@@ -72,22 +72,24 @@ impl Cluster {
         &self.inner.members
     }
 
-    /// User and system seconds that all members have used so far.
+    /// Returns the user and system CPU time of all members so far, in seconds.
     pub fn cpu_seconds(&self) -> f64 {
         self.inner.members.iter().map(|member| cpu_seconds(member.pid())).sum()
     }
 
-    /// Like `cpu_seconds`, precisely: what the scheduler gave to the threads that are there.
-    pub fn ran(&self) -> Duration {
-        self.members().iter().map(ran).sum()
+    /// Returns the CPU time of all members from the scheduler's statistics. More precise than
+    /// `cpu_seconds`, but omits threads that have exited.
+    pub fn cpu_time(&self) -> Duration {
+        self.members().iter().map(cpu_time).sum()
     }
 
-    /// Resident bytes of the first member, now and at most.
+    /// Returns the first member's current and peak resident memory in bytes.
     pub fn memory(&self) -> (u64, u64) {
         (self.status_bytes("VmRSS:"), self.status_bytes("VmHWM:"))
     }
 
-    /// The same without the pages of its program.
+    /// Returns the first member's anonymous resident memory in bytes, which excludes the pages of
+    /// its executable.
     pub fn heap_bytes(&self) -> u64 {
         self.status_bytes("RssAnon:")
     }
@@ -99,13 +101,13 @@ impl Cluster {
         field.and_then(|field| field.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
     }
 
-    /// The most memory is counted anew.
-    pub fn forget_peak(&self) {
+    /// Resets the first member's peak resident memory (`VmHWM`).
+    pub fn reset_peak_memory(&self) {
         let path = format!("/proc/{}/clear_refs", self.inner.members[0].pid());
         std::fs::write(path, "5").expect("the process is ours");
     }
 
-    /// Ends every member in an orderly way; one that takes too long is killed.
+    /// Stops all members gracefully, and kills any member that takes more than 20 s.
     pub fn stop(&mut self) {
         let running = || self.inner.members.iter().filter(|member| member.is_running());
         running().for_each(Member::ask_to_end);
@@ -116,7 +118,8 @@ impl Cluster {
         }
     }
 
-    /// Starts all members again on the data they have; the time of `exec` comes back.
+    /// Restarts all members on their existing data. Returns the time just before the first process
+    /// was started.
     pub fn restart(&mut self) -> Instant {
         let begun = Instant::now();
         self.inner.members.iter_mut().for_each(Member::start);
@@ -130,8 +133,8 @@ impl Drop for Cluster {
     }
 }
 
-/// The CPU time of the threads that a member has now.
-pub fn ran(member: &Member) -> Duration {
+/// Returns the total CPU time of the member's live threads.
+pub fn cpu_time(member: &Member) -> Duration {
     let mut nanoseconds = 0;
     let tasks = std::fs::read_dir(format!("/proc/{}/task", member.pid()));
     for task in tasks.expect("a running member").flatten() {
@@ -143,7 +146,8 @@ pub fn ran(member: &Member) -> Duration {
 
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // Fields are counted after the command name, which may hold blanks: utime is the 12th.
+    // The command name may contain spaces, so count the fields after it. utime and stime are the
+    // 12th and 13th.
     let Some((_, rest)) = stat.rsplit_once(')') else { return 0.0 };
     let ticks: Vec<u64> = rest.split_whitespace().skip(11).take(2).flat_map(str::parse).collect();
     ticks.iter().sum::<u64>() as f64 / 100.0

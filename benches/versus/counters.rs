@@ -1,8 +1,11 @@
-//! What a put costs in things that can be counted. They depend less on the machine than seconds do, so they
-//! stand in a file, and a change that makes puts dearer is seen where it is made.
+//! Counts the resources that a put uses, such as syncs, write calls and bytes. These counts depend
+//! less on the machine than timings do, so benches/counters.txt holds a baseline that reveals a
+//! regression in the change that causes it.
 //!
-//!   cargo bench --features inside --bench versus -- --counters compare
-//!   cargo bench --features inside --bench versus -- --counters write      # after a change that was meant
+//! ```text
+//! cargo bench --features inside --bench versus -- --counters compare
+//! cargo bench --features inside --bench versus -- --counters write   # after an intended change
+//! ```
 
 use crate::cluster::{Cluster, Kind};
 use crate::loads::{puts, wait_ready};
@@ -11,22 +14,23 @@ use std::collections::BTreeMap;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../benches/counters.txt");
 const PUTS: u64 = 60_000;
-/// Of these the cheapest counts.
+/// Number of measured rounds. Each counter's lowest value is used.
 const ROUNDS: usize = 5;
 
-/// By how much a counter differs from one run to the next. Most hang on how many puts share a sync, and
-/// that on what else the machine does.
+/// Returns the factor by which a counter may vary between runs. Most counters depend on how many
+/// puts share a sync, which depends on other load on the machine.
 fn noise(name: &str) -> f64 {
     if name == "log-bytes" { 1.05 } else { 1.5 }
 }
 
-/// Counts of one kind, of all members together.
+/// Counter values by name, summed over all members.
 type Counts = BTreeMap<&'static str, f64>;
 
-/// Everything that was counted, by the number of members and the counter's name.
+/// Cost per put, by cluster size and counter name.
 type Costs = BTreeMap<(usize, String), f64>;
 
-/// Returns whether something has become dearer than the file says.
+/// Measures the counters, and returns whether any of them has regressed from the baseline. If
+/// `is_write` is set, overwrites the baseline first.
 pub async fn run(options: &Options, is_write: bool) -> bool {
     let mut costs = Costs::new();
     for members in [1, 3] {
@@ -50,11 +54,11 @@ pub async fn run(options: &Options, is_write: bool) -> bool {
         let text: String = costs.iter().map(line).collect();
         std::fs::write(FILE, text).expect("benches/ is writable");
     }
-    compare(&costs, &known())
+    compare(&costs, &baseline())
 }
 
-/// What the file says.
-fn known() -> Costs {
+/// Reads the baseline from benches/counters.txt.
+fn baseline() -> Costs {
     let text = std::fs::read_to_string(FILE).expect("benches/counters.txt is there");
     let line = |line: &str| {
         let mut fields = line.split(' ');
@@ -66,12 +70,12 @@ fn known() -> Costs {
     text.lines().map(line).collect()
 }
 
-fn compare(costs: &Costs, known: &Costs) -> bool {
+fn compare(costs: &Costs, baseline: &Costs) -> bool {
     println!("\n== for each put, by 500 clients, all members together");
     println!("{:>7}  {:<18} {:>10} {:>10} {:>6}", "members", "of", "file", "now", "x");
-    let mut dearer = Vec::new();
+    let mut regressions = Vec::new();
     for ((members, name), now) in costs {
-        let before = known.get(&(*members, name.clone()));
+        let before = baseline.get(&(*members, name.clone()));
         let before =
             *before.expect("benches/counters.txt knows every counter after `--counters write`");
         if *now == 0.0 || before == 0.0 {
@@ -81,19 +85,19 @@ fn compare(costs: &Costs, known: &Costs) -> bool {
         let ratio = now / before;
         println!("{members:>7}  {name:<18} {before:>10.4} {now:>10.4} {ratio:>6.2}");
         if ratio > noise(name) {
-            dearer.push(format!("{name} with {members}"));
+            regressions.push(format!("{name} with {members}"));
         }
     }
-    if !dearer.is_empty() {
-        println!("dearer than the file says: {}", dearer.join(", "));
+    if !regressions.is_empty() {
+        println!("dearer than the file says: {}", regressions.join(", "));
     }
-    !dearer.is_empty()
+    !regressions.is_empty()
 }
 
 fn counts(cluster: &Cluster) -> Counts {
     let mut counts = Counts::from([
         ("cpu-us", cluster.cpu_seconds() * 1e6),
-        ("device-bytes", written_mb(cluster.folder()) * 1e6),
+        ("device-bytes", written_mb(cluster.dir()) * 1e6),
     ]);
     let mut add = |name, count: f64| *counts.entry(name).or_default() += count;
     for member in cluster.members() {
@@ -112,7 +116,7 @@ fn counts(cluster: &Cluster) -> Counts {
     counts
 }
 
-/// The number that follows `name` at a line's beginning.
+/// Parses the number on the first line of `text` that starts with `name`.
 fn field(text: &str, name: &str) -> f64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|rest| rest.trim().parse().ok()).unwrap_or_else(|| panic!("no {name}"))

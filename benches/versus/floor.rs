@@ -1,8 +1,9 @@
-//! What this machine can do at best behind the same API: a server of gRPC, one queue and one file, without
-//! consensus, trees or revisions. Puts are synced in batches before they are answered, reads give a fixed
-//! value. A database's figures are worth reading as shares of these.
+//! A minimal server that shows the best performance this machine can reach through the same API. It
+//! consists of gRPC, one queue and one file, and has no consensus, trees or MVCC. Puts are synced
+//! in batches before they are acknowledged, and reads return a fixed value. The benchmark reports
+//! Quorate's throughput as a fraction of this server's.
 //!
-//! The benchmark starts itself as this server, with the flags of a member.
+//! The benchmark runs this server by starting its own executable with a member's flags.
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -19,7 +20,8 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, BoxStream, Service, StdError};
 use tonic::{Request, Response, Status};
 
-/// Written before it is used, as a log's segments are: a sync then has no block to allocate.
+/// Size of the log file. Like a WAL segment, the file is zero-filled before use, so that a sync
+/// does not have to allocate blocks.
 const FILE_BYTES: usize = 256 << 20;
 const BLOCK_BYTES: usize = 4096;
 
@@ -31,18 +33,18 @@ struct Queue {
     filled: Condvar,
 }
 
-/// Serves for ever if the process was started with a member's flags.
-pub fn serve_if_asked() {
+/// If the process was started with a member's flags, runs the minimal server and never returns.
+pub fn serve_if_member() {
     let flag = |name: &str| std::env::args().skip_while(|arg| arg != name).nth(1);
-    let (Some(folder), Some(url)) = (flag("--data-dir"), flag("--listen-client-urls")) else {
+    let (Some(dir), Some(url)) = (flag("--data-dir"), flag("--listen-client-urls")) else {
         return;
     };
     let address = url.trim_start_matches("http://").to_owned();
     let queue = Arc::new(Queue::default());
     let writer = queue.clone();
-    std::thread::spawn(move || write(&writer, Path::new(&folder)).expect("the disk takes it"));
+    std::thread::spawn(move || write(&writer, Path::new(&dir)).expect("the disk takes it"));
     let service =
-        Served(Arc::new(Floor { queue, value: vec![b'v'; crate::loads::VALUE_BYTES].into() }));
+        FloorService(Arc::new(Floor { queue, value: vec![b'v'; crate::loads::VALUE_BYTES].into() }));
     crate::harness::runtime().block_on(async {
         let listener = tokio::net::TcpListener::bind(&address).await.expect("the port is free");
         loop {
@@ -59,10 +61,11 @@ pub fn serve_if_asked() {
     })
 }
 
-/// Batches are what came in during the last sync.
-fn write(queue: &Queue, folder: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    let file = File::create(folder.join("log"))?;
+/// Writes and syncs the queued puts in a loop. Each batch holds the puts that arrived during the
+/// previous sync.
+fn write(queue: &Queue, dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    let file = File::create(dir.join("log"))?;
     file.write_all_at(&vec![0; FILE_BYTES], 0)?;
     file.sync_all()?;
     let (mut revision, mut offset, mut block) = (1, 0, Vec::new());
@@ -84,10 +87,10 @@ fn write(queue: &Queue, folder: &Path) -> std::io::Result<()> {
         file.write_all_at(&block, offset as u64)?;
         file.sync_data()?;
         offset += block.len();
-        for (_, answer) in batch {
+        for (_, reply) in batch {
             revision += 1;
-            // Whoever asked may have gone.
-            let _ = answer.send(revision);
+            // The client may have cancelled the request.
+            let _ = reply.send(revision);
         }
     }
 }
@@ -98,9 +101,9 @@ struct Floor {
 }
 
 #[derive(Clone)]
-struct Served(Arc<Floor>);
+struct FloorService(Arc<Floor>);
 
-impl<B> Service<http::Request<B>> for Served
+impl<B> Service<http::Request<B>> for FloorService
 where
     B: http_body::Body<Data = bytes::Bytes, Error: Into<StdError>> + Send + 'static,
 {
@@ -125,25 +128,25 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { cluster_id: 1 << 60, member_id: 1 << 60, revision, raft_term: 2 })
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl pb::kv_server::Kv for Floor {
-    async fn put(&self, request: Request<pb::PutRequest>) -> Answer<pb::PutResponse> {
-        let (answer, answered) = oneshot::channel();
+    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
+        let (reply, receiver) = oneshot::channel();
         let is_first = {
             let mut puts = self.queue.puts.lock().expect("no panic");
-            puts.push((request.into_inner(), answer));
+            puts.push((request.into_inner(), reply));
             puts.len() == 1
         };
         if is_first {
             self.queue.filled.notify_one();
         }
-        let revision = answered.await.map_err(|_| Status::unavailable("the disk failed"))?;
+        let revision = receiver.await.map_err(|_| Status::unavailable("the disk failed"))?;
         Ok(Response::new(pb::PutResponse { header: header(revision), prev_kv: None }))
     }
 
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Answer<pb::RangeResponse> {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         let key = request.into_inner().key;
         let (value, version) = (self.value.clone(), 1);
         let kv =
@@ -159,19 +162,19 @@ impl pb::kv_server::Kv for Floor {
     async fn range_stream(
         &self,
         _: Request<pb::RangeRequest>,
-    ) -> Answer<BoxStream<pb::RangeStreamResponse>> {
+    ) -> RpcResult<BoxStream<pb::RangeStreamResponse>> {
         Err(Status::unimplemented("not measured"))
     }
     async fn delete_range(
         &self,
         _: Request<pb::DeleteRangeRequest>,
-    ) -> Answer<pb::DeleteRangeResponse> {
+    ) -> RpcResult<pb::DeleteRangeResponse> {
         Err(Status::unimplemented("not measured"))
     }
-    async fn txn(&self, _: Request<pb::TxnRequest>) -> Answer<pb::TxnResponse> {
+    async fn txn(&self, _: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         Err(Status::unimplemented("not measured"))
     }
-    async fn compact(&self, _: Request<pb::CompactionRequest>) -> Answer<pb::CompactionResponse> {
+    async fn compact(&self, _: Request<pb::CompactionRequest>) -> RpcResult<pb::CompactionResponse> {
         Err(Status::unimplemented("not measured"))
     }
 }

@@ -1,5 +1,5 @@
-//! gRPC calls straight over `h2`: the generator shares two cores with the servers it
-//! measures, and a full client stack would cost as much as the server.
+//! A minimal gRPC client built directly on `h2`. The load generator shares two cores with the
+//! servers that it measures, and a full client stack would use as much CPU as the server.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 
 pub type Outcome<T> = Result<T, String>;
 
-/// One HTTP/2 connection; cloning shares it.
+/// An HTTP/2 connection. Clones share the connection.
 #[derive(Clone)]
 pub struct Connection {
     requests: SendRequest<Bytes>,
@@ -26,7 +26,8 @@ fn context<E: std::fmt::Display>(what: &'static str) -> impl Fn(E) -> String {
 }
 
 impl Connection {
-    /// `address` is a URL. The task that drives the connection ends with it.
+    /// Connects to the URL `address`. The background task that drives the connection ends when the
+    /// connection closes.
     pub async fn open(address: &str) -> Outcome<Connection> {
         let (scheme, place) = address.split_once("://").ok_or("the address is no URL")?;
         let socket = tokio::net::TcpStream::connect(place).await.map_err(context("connect"))?;
@@ -56,48 +57,50 @@ impl Connection {
         Ok(Connection { requests, base: address.to_string(), keyspace: None })
     }
 
-    /// The same connection, for requests in a keyspace.
-    pub fn within(&self, keyspace: &str) -> Connection {
+    /// Returns a handle to the same connection that sends its requests to `keyspace`.
+    pub fn for_keyspace(&self, keyspace: &str) -> Connection {
         Connection { keyspace: Some(keyspace.to_string()), ..self.clone() }
     }
 
-    /// One request, one answer. A gRPC status other than OK is an error with its text.
+    /// Makes a unary call. A gRPC status other than OK is returned as an error with the status
+    /// message.
     pub async fn call<Q: Message, A: Message + Default>(
         &self,
         path: &str,
-        question: &Q,
+        request: &Q,
     ) -> Outcome<A> {
-        let (answer, mut body) = self.request(path).await?;
-        body.send_data(frame(question), true).map_err(context("body"))?;
-        let mut answers = Answers::of(answer).await?;
-        let message = answers.next().await?.ok_or("no message in the answer")?;
-        answers.end().await?;
+        let (response, mut body) = self.request(path).await?;
+        body.send_data(frame(request), true).map_err(context("body"))?;
+        let mut responses = ResponseStream::of(response).await?;
+        let message = responses.next().await?.ok_or("no message in the answer")?;
+        responses.end().await?;
         A::decode(message).map_err(context("decode"))
     }
 
-    /// Like `call`, of an answer that may be long: how many bytes it has. They are not kept.
-    pub async fn measure<Q: Message>(&self, path: &str, question: &Q) -> Outcome<usize> {
-        let (answer, mut body) = self.request(path).await?;
-        body.send_data(frame(question), true).map_err(context("body"))?;
-        let mut answers = Answers::of(answer).await?;
+    /// Makes a unary call and returns the size of the response in bytes. The response may be large,
+    /// so it is discarded as it arrives.
+    pub async fn measure<Q: Message>(&self, path: &str, request: &Q) -> Outcome<usize> {
+        let (response, mut body) = self.request(path).await?;
+        body.send_data(frame(request), true).map_err(context("body"))?;
+        let mut responses = ResponseStream::of(response).await?;
         let mut length = 0;
-        while answers.fill().await? {
-            length += answers.bytes.len();
-            answers.bytes.clear();
+        while responses.fill().await? {
+            length += responses.bytes.len();
+            responses.bytes.clear();
         }
-        answers.end().await?;
+        responses.end().await?;
         Ok(length)
     }
 
-    /// A stream with these questions, which stays open.
-    pub async fn stream<Q: Message>(&self, path: &str, questions: &[Q]) -> Outcome<Answers> {
-        let (answer, mut body) = self.request(path).await?;
-        for question in questions {
-            body.send_data(frame(question), false).map_err(context("body"))?;
+    /// Opens a bidirectional stream and sends `requests` on it. The stream stays open.
+    pub async fn stream<Q: Message>(&self, path: &str, requests: &[Q]) -> Outcome<ResponseStream> {
+        let (response, mut body) = self.request(path).await?;
+        for request in requests {
+            body.send_data(frame(request), false).map_err(context("body"))?;
         }
-        let mut answers = Answers::of(answer).await?;
-        answers.questions = Some(body);
-        Ok(answers)
+        let mut responses = ResponseStream::of(response).await?;
+        responses.request_body = Some(body);
+        Ok(responses)
     }
 
     async fn request(&self, path: &str) -> Outcome<(ResponseFuture, SendStream<Bytes>)> {
@@ -115,32 +118,33 @@ impl Connection {
     }
 }
 
-/// Requests of the benchmark fit the initial windows, so sending them never waits.
-fn frame(question: &impl Message) -> Bytes {
-    let length = question.encoded_len();
+/// Encodes a message as a gRPC frame. The benchmark's requests fit the initial flow-control
+/// windows, so sending a frame never waits.
+fn frame(request: &impl Message) -> Bytes {
+    let length = request.encoded_len();
     let mut frame = BytesMut::with_capacity(length + 5);
     frame.put_u8(0);
     frame.put_u32(length as u32);
-    question.encode(&mut frame).expect("the buffer was sized for the message");
+    request.encode(&mut frame).expect("the buffer was sized for the message");
     frame.freeze()
 }
 
-/// The messages of one answer.
-pub struct Answers {
+/// The response messages of one call.
+pub struct ResponseStream {
     stream: RecvStream,
     bytes: BytesMut,
-    /// Ends the stream when it is dropped.
-    questions: Option<SendStream<Bytes>>,
+    /// The request half of a bidirectional stream, held to keep the stream open.
+    request_body: Option<SendStream<Bytes>>,
 }
 
-impl Answers {
-    async fn of(answer: ResponseFuture) -> Outcome<Answers> {
-        let answer = answer.await.map_err(context("answer"))?;
-        check_status(answer.headers())?;
-        Ok(Answers { stream: answer.into_body(), bytes: BytesMut::new(), questions: None })
+impl ResponseStream {
+    async fn of(response: ResponseFuture) -> Outcome<ResponseStream> {
+        let response = response.await.map_err(context("answer"))?;
+        check_status(response.headers())?;
+        Ok(ResponseStream { stream: response.into_body(), bytes: BytesMut::new(), request_body: None })
     }
 
-    /// Whether there was more.
+    /// Appends the next data frame to the buffer. Returns false at the end of the stream.
     async fn fill(&mut self) -> Outcome<bool> {
         let Some(chunk) = self.stream.data().await else { return Ok(false) };
         let chunk = chunk.map_err(context("data"))?;
@@ -149,7 +153,7 @@ impl Answers {
         Ok(true)
     }
 
-    /// The next message, as it was encoded.
+    /// Returns the next message without decoding it, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Outcome<Option<Bytes>> {
         loop {
             if let Some(length) = self.bytes.get(1..5) {
@@ -173,7 +177,7 @@ impl Answers {
     }
 }
 
-/// One certificate for every server, and what trusts it.
+/// The self-signed certificate that all servers use, and a TLS connector that trusts it.
 struct Identity {
     certificate: String,
     key: String,
@@ -201,9 +205,10 @@ fn identity() -> &'static Identity {
     })
 }
 
-/// For `--cert-file` and `--key-file`.
-pub fn write_certificate(folder: &Path) -> (PathBuf, PathBuf) {
-    let files = (folder.join("server.crt"), folder.join("server.key"));
+/// Writes the certificate and key into `dir`, and returns their paths for `--cert-file` and
+/// `--key-file`.
+pub fn write_certificate(dir: &Path) -> (PathBuf, PathBuf) {
+    let files = (dir.join("server.crt"), dir.join("server.key"));
     for (path, text) in [(&files.0, &identity().certificate), (&files.1, &identity().key)] {
         std::fs::write(path, text).expect("the benchmark's own folder takes a file");
     }

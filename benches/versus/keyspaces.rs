@@ -1,4 +1,5 @@
-//! Many keyspaces on three members: what they cost at rest and at work, and what one feels of another.
+//! Benchmarks many keyspaces on three members: their cost when idle and under load, and how a busy
+//! keyspace affects the latency of another.
 
 use crate::Options;
 use crate::cluster::{Cluster, Kind};
@@ -6,7 +7,7 @@ use crate::grpc::Connection;
 use crate::harness::http_get;
 use crate::loads::{self, Load, VALUE_BYTES};
 use bytes::Bytes;
-use quorate::api::proto::{etcdserverpb as pb, quorate as own};
+use quorate::api::proto::{etcdserverpb as pb, quorate as quoratepb};
 use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
@@ -32,7 +33,7 @@ pub async fn run(options: &Options, count: u64) {
         });
     }
     makers.join_all().await;
-    rest(&cluster, IN_USE).await;
+    wait_until_idle(&cluster, IN_USE).await;
     let mut took = Vec::new();
     for n in count..count + 21 {
         let began = Instant::now();
@@ -40,25 +41,26 @@ pub async fn run(options: &Options, count: u64) {
         took.push(began.elapsed().as_secs_f64() * 1e3);
     }
     println!("one more is made in {:.0} ms", crate::median(took));
-    rest(&cluster, IN_USE).await;
-    let before = cluster.ran();
+    wait_until_idle(&cluster, IN_USE).await;
+    let before = cluster.cpu_time();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    println!("idle: {:.2} % of a core", (cluster.ran() - before).as_secs_f64() / 15.0 * 100.0);
-    lose_one(&mut cluster).await;
-    // Until it leads its share again.
+    println!("idle: {:.2} % of a core", (cluster.cpu_time() - before).as_secs_f64() / 15.0 * 100.0);
+    measure_failover(&mut cluster).await;
+    // Wait for leadership to be rebalanced to the restarted member.
     tokio::time::sleep(Duration::from_secs(10)).await;
-    rest(&cluster, IN_USE).await;
+    wait_until_idle(&cluster, IN_USE).await;
     let each = cluster.heap_bytes().saturating_sub(alone) as f64 / count as f64;
     println!("memory after that start: {each:.0} B for each");
     let many = count.min(1_000);
-    // A client knows one keyspace. Only a proxy would have a few connections for all.
+    // A typical client has its own connection to one keyspace. The case of 10 shared connections
+    // models a proxy.
     for connections in [many, 10] {
         for &writers in &options.clients {
             let mut rates = [Vec::new(), Vec::new()];
             for at in (0..options.rounds).flat_map(|round| crate::order(2, round)) {
                 let clients = clients(&cluster, many, connections, [1, many][at]).await;
-                rates[at].push(in_turn(clients, writers, options.seconds).await);
-                rest(&cluster, &["awake"]).await;
+                rates[at].push(round_robin_puts(clients, writers, options.seconds).await);
+                wait_until_idle(&cluster, &["awake"]).await;
             }
             let share = crate::ratio(&rates[1], &rates[0], |rate| *rate);
             let [one, all] = rates.map(crate::median);
@@ -68,16 +70,17 @@ pub async fn run(options: &Options, count: u64) {
         }
     }
     if options.keys > 0 {
-        neighbours(&cluster, options).await;
+        measure_noisy_neighbour(&cluster, options).await;
     }
     drop(cluster);
     if let Some(etcd) = &options.etcd {
-        etcds(etcd).await;
+        measure_etcd_per_tenant(etcd).await;
     }
 }
 
-/// What a machine bears that has one for each of so many tenants. They have no peers to talk to, which flatters them.
-async fn etcds(binary: &Path) {
+/// For comparison, measures the cost of running one etcd per tenant. Each etcd is a single member
+/// with no peer traffic, which favours etcd.
+async fn measure_etcd_per_tenant(binary: &Path) {
     println!("\n== {ETCDS} etcds of one member");
     let (mut all, mut took) = (Vec::new(), Vec::new());
     for _ in 0..ETCDS {
@@ -89,10 +92,10 @@ async fn etcds(binary: &Path) {
     }
     println!("one more is made in {:.0} ms", crate::median(took));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let ran = |all: &[Cluster]| all.iter().map(Cluster::ran).sum::<Duration>();
-    let before = ran(&all);
+    let cpu_time = |all: &[Cluster]| all.iter().map(Cluster::cpu_time).sum::<Duration>();
+    let before = cpu_time(&all);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    println!("idle: {:.1} % of a core", (ran(&all) - before).as_secs_f64() / 5.0 * 100.0);
+    println!("idle: {:.1} % of a core", (cpu_time(&all) - before).as_secs_f64() / 5.0 * 100.0);
     println!("memory: {} MB", all.iter().map(Cluster::heap_bytes).sum::<u64>() / 1_000_000);
     all.iter_mut().for_each(|one| one.members_mut()[0].kill());
     let began = Instant::now();
@@ -113,8 +116,8 @@ async fn connect(cluster: &Cluster, member: usize) -> Connection {
 
 async fn create(member: &Connection, name: &str, quota_bytes: u64) {
     let request =
-        own::KeyspaceCreateRequest { name: name.into(), quota_bytes, ..Default::default() };
-    let made = member.call::<_, own::Keyspace>("/quorate.Keyspaces/Create", &request);
+        quoratepb::KeyspaceCreateRequest { name: name.into(), quota_bytes, ..Default::default() };
+    let made = member.call::<_, quoratepb::Keyspace>("/quorate.Keyspaces/Create", &request);
     made.await.expect("a keyspace");
 }
 
@@ -122,14 +125,15 @@ async fn status(of: &Connection) -> pb::StatusResponse {
     of.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.expect("a status")
 }
 
-/// Whether it was taken.
+/// Puts key number `n`, and returns whether the put succeeded.
 async fn put(keyspace: &Connection, n: u64) -> bool {
     let value = Bytes::from_static(&[b'v'; VALUE_BYTES]);
     loads::request(keyspace, Load::Put, format!("key-{n:012}").into(), value).await.is_ok()
 }
 
-/// Until no further keyspace is in any of these states.
-async fn rest(cluster: &Cluster, states: &[&str]) {
+/// Waits until no named keyspace is in any of `states`, according to the
+/// `quorate_keyspaces_<state>` gauges.
+async fn wait_until_idle(cluster: &Cluster, states: &[&str]) {
     let limit = Instant::now() + Duration::from_secs(60);
     for member in cluster.members().iter().filter(|member| member.is_running()) {
         let page = || http_get(&member.client(), "/metrics").expect("a page").1;
@@ -141,13 +145,14 @@ async fn rest(cluster: &Cluster, states: &[&str]) {
     tokio::time::sleep(Duration::from_secs(states.len() as u64)).await;
 }
 
-/// Kills a member that leads keyspaces, and starts it again as the first of the cluster.
-async fn lose_one(cluster: &mut Cluster) {
+/// Kills a member that leads some keyspaces, and measures the failover and the member's restart.
+/// That member becomes the first in `cluster`.
+async fn measure_failover(cluster: &mut Cluster) {
     let leaders = async |member: &Connection| {
-        let all = own::KeyspaceListRequest::default();
-        let told =
-            member.call::<_, own::KeyspaceListResponse>("/quorate.Keyspaces/List", &all).await;
-        told.map(|told| told.keyspaces.iter().map(|one| one.leader).collect::<Vec<_>>())
+        let all = quoratepb::KeyspaceListRequest::default();
+        let response =
+            member.call::<_, quoratepb::KeyspaceListResponse>("/quorate.Keyspaces/List", &all).await;
+        response.map(|response| response.keyspaces.iter().map(|one| one.leader).collect::<Vec<_>>())
     };
     let (id, led) = loop {
         cluster.members_mut().rotate_left(1);
@@ -165,15 +170,16 @@ async fn lose_one(cluster: &mut Cluster) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     println!("the leader of {led} is killed: all are led again after {:.1?}", began.elapsed());
-    rest(cluster, IN_USE).await;
+    wait_until_idle(cluster, IN_USE).await;
     let began = Instant::now();
     cluster.members_mut()[0].start();
     loads::wait_ready(cluster).await;
     println!("it starts, and answers a linearizable get after {:.2?}", began.elapsed());
-    rest(cluster, IN_USE).await;
+    wait_until_idle(cluster, IN_USE).await;
 }
 
-/// So many, spread over the members and over `keyspaces`. Each has written once: nothing is folded.
+/// Creates `count` clients, spread over the members and over `keyspaces` keyspaces. Each client
+/// writes once, so that its keyspace is loaded.
 async fn clients(
     cluster: &Cluster,
     count: u64,
@@ -182,10 +188,10 @@ async fn clients(
 ) -> Rc<[Connection]> {
     let mut open = Vec::new();
     for n in 0..connections as usize {
-        // Not by its number alone, which has chosen the keyspace's leader as well.
+        // Avoid plain `n % 3`, which would correlate with the member that leads keyspace `n`.
         open.push(connect(cluster, (n + n / 3) % 3).await);
     }
-    let client = |n: u64| open[(n % connections) as usize].within(&name(n % keyspaces));
+    let client = |n: u64| open[(n % connections) as usize].for_keyspace(&name(n % keyspaces));
     let clients: Rc<[Connection]> = (0..count).map(client).collect();
     let mut first = JoinSet::new();
     for (n, client) in (0..).zip(clients.iter().cloned()) {
@@ -195,17 +201,18 @@ async fn clients(
     clients
 }
 
-/// Puts a second of clients that overwrite a key of their own, one after the other and `at_a_time` of them at once.
-async fn in_turn(clients: Rc<[Connection]>, at_a_time: usize, seconds: f64) -> f64 {
+/// Returns the puts per second when `clients` write in round-robin order, `concurrency` of them
+/// concurrently. Each client overwrites its own key.
+async fn round_robin_puts(clients: Rc<[Connection]>, concurrency: usize, seconds: f64) -> f64 {
     let end = Instant::now() + Duration::from_secs_f64(seconds);
-    let turn = Rc::new(Cell::new(0));
+    let next_client = Rc::new(Cell::new(0));
     let mut writers = JoinSet::new();
-    for _ in 0..at_a_time {
-        let (clients, turn) = (clients.clone(), turn.clone());
+    for _ in 0..concurrency {
+        let (clients, next_client) = (clients.clone(), next_client.clone());
         writers.spawn_local(async move {
             let mut done = 0;
             while Instant::now() < end {
-                let n = turn.replace((turn.get() + 1) % clients.len());
+                let n = next_client.replace((next_client.get() + 1) % clients.len());
                 done += u64::from(put(&clients[n], n as u64).await);
             }
             done
@@ -214,11 +221,11 @@ async fn in_turn(clients: Rc<[Connection]>, at_a_time: usize, seconds: f64) -> f
     writers.join_all().await.iter().sum::<u64>() as f64 / seconds
 }
 
-/// Of one client that puts 200 times a second, on a thread of its own.
+/// Returns the p99 put latency of a client that writes 200 times per second from its own thread.
 async fn bystander_p99_ms(cluster: &Cluster, seconds: f64) -> f64 {
     let address = cluster.addresses().remove(0);
     let puts = async move {
-        let keyspace = Connection::open(&address).await.expect("a connection").within(&name(0));
+        let keyspace = Connection::open(&address).await.expect("a connection").for_keyspace(&name(0));
         let mut took = Vec::new();
         for n in 0..(seconds * 200.0) as u64 {
             let began = Instant::now();
@@ -234,35 +241,35 @@ async fn bystander_p99_ms(cluster: &Cluster, seconds: f64) -> f64 {
         .expect("no panic")
 }
 
-async fn neighbours(cluster: &Cluster, options: &Options) {
+async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
     let (member, keys) = (connect(cluster, 0).await, options.keys);
     create(&member, "heavy", keys * 450).await;
-    let heavy = member.within("heavy");
+    let heavy = member.for_keyspace("heavy");
     crate::large::fill(&heavy, 0..keys).await;
-    rest(cluster, IN_USE).await;
-    // A p99 takes some thousand puts.
+    wait_until_idle(cluster, IN_USE).await;
+    // A meaningful p99 needs a few thousand puts.
     let seconds = options.seconds.max(10.0);
     println!("a bystander's put p99 alone: {:.1} ms", bystander_p99_ms(cluster, seconds).await);
     for (requests, bytes) in [(500, 20_000_000), (0, 0)] {
         let (requests_per_second, bytes_per_second) = (Some(requests), Some(bytes));
-        let limits = Some(own::KeyspaceLimits {
+        let limits = Some(quoratepb::KeyspaceLimits {
             requests_per_second,
             bytes_per_second,
             ..Default::default()
         });
-        // It is full after a second or two.
+        // Set a quota that the keyspace reaches after a second or two.
         let held = status(&heavy).await.db_size_in_use as u64;
         let quota_bytes = Some(held + if requests > 0 { 200_000 } else { 8_000_000 });
         let name = "heavy".into();
-        let change = own::KeyspaceChangeRequest { name, limits, quota_bytes, ..Default::default() };
+        let change = quoratepb::KeyspaceChangeRequest { name, limits, quota_bytes, ..Default::default() };
         member
-            .call::<_, own::Keyspace>("/quorate.Keyspaces/Change", &change)
+            .call::<_, quoratepb::Keyspace>("/quorate.Keyspaces/Change", &change)
             .await
             .expect("limits");
         let noise = noise(&heavy, keys);
         let p99 = bystander_p99_ms(cluster, seconds).await;
         drop(noise);
-        // Until its rates allow a question.
+        // Wait until the keyspace's rate limits admit the status request.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let alarms = status(&heavy).await.errors;
         println!(
@@ -271,7 +278,8 @@ async fn neighbours(cluster: &Cluster, options: &Options) {
     }
 }
 
-/// Until it is dropped: 100 writers of new keys, all keys listed again and again, 10,000 watchers.
+/// Loads `heavy` until the result is dropped: 100 clients write new keys, one client lists all keys
+/// repeatedly, and 10,000 watchers stay open.
 fn noise(heavy: &Connection, keys: u64) -> JoinSet<()> {
     let mut noise = JoinSet::new();
     for first in 0..100 {

@@ -1,5 +1,5 @@
-//! A store that can be far larger than its cache: filled, started again, listed, overwritten at random,
-//! compacted.
+//! Benchmarks a store that can be far larger than its cache: fill, restart, list, random overwrites
+//! and compaction.
 
 use crate::cluster::Cluster;
 use crate::grpc::Connection;
@@ -12,15 +12,16 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 const OVERWRITES: u64 = 300_000;
-/// Ten times as many would take a quarter of an hour.
+/// Maximum number of keys that are filled by single puts; txns write the rest. Ten times as many
+/// single puts would take 15 minutes.
 const FILLED_SINGLY: u64 = 1_000_000;
-/// `key-` and twelve digits.
+/// Key length: `key-` and twelve digits.
 const KEY_BYTES: usize = 16;
-/// gRPC ends messages at 2 GiB.
+/// Maximum number of keys in the list request, because gRPC limits a message to 2 GiB.
 const LISTED_MAX: i64 = 1_000_000;
 const IDLE: Duration = Duration::from_secs(20);
 
-/// What was measured, with its unit, in the order of measuring.
+/// Labels (including the unit) and values, in the order of measurement.
 type Figures = Vec<(&'static str, f64)>;
 
 pub async fn run(options: &Options) {
@@ -40,7 +41,7 @@ pub async fn run(options: &Options) {
     }
 }
 
-/// Puts the keys with these numbers, a hundred in a txn.
+/// Puts the keys with the numbers in `keys`, 100 per txn.
 pub async fn fill(connection: &Connection, keys: Range<u64>) {
     let put = |n: u64| {
         let (key, value) =
@@ -85,14 +86,14 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
 
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let (begun, ran) = (Instant::now(), cluster.ran());
+    let (begun, cpu_time) = (Instant::now(), cluster.cpu_time());
     tokio::time::sleep(IDLE).await;
-    let share = cluster.ran().saturating_sub(ran).as_secs_f64() / begun.elapsed().as_secs_f64();
+    let share = cluster.cpu_time().saturating_sub(cpu_time).as_secs_f64() / begun.elapsed().as_secs_f64();
     figures.push(("idle, % of a core", share * 100.0));
 
     let connection = Connection::open(&address).await.expect("a connection");
     let idle = cluster.memory().0;
-    cluster.forget_peak();
+    cluster.reset_peak_memory();
     let all = Bytes::from_static(b"\0");
     let all = pb::RangeRequest {
         key: all.clone(),
@@ -106,15 +107,15 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
         .push(("up to 1M keys listed, MB/s", length as f64 / 1e6 / begun.elapsed().as_secs_f64()));
     figures.push(("its peak above idle, MB", mb(cluster.memory().1) - mb(idle)));
 
-    let mut at = (written_mb(cluster.folder()), cluster.cpu_seconds());
+    let mut at = (written_mb(cluster.dir()), cluster.cpu_seconds());
     let mut since = |cluster: &Cluster| {
-        let now = (written_mb(cluster.folder()), cluster.cpu_seconds());
+        let now = (written_mb(cluster.dir()), cluster.cpu_seconds());
         let spent = (now.0 - at.0, now.1 - at.1);
         at = now;
         spent
     };
     let begun = Instant::now();
-    // Keys all over the store, in an order without a pattern that a tree would like.
+    // Spread the overwrites over the whole store, in an order that gives a tree no locality.
     let scattered = move |n: u64| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys;
     puts(cluster, OVERWRITES, scattered).await;
     figures.push((
@@ -126,14 +127,14 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     figures.push(("written to the device, MB", disk));
 
     compact(&connection, revision(&connection).await, true).await;
-    // What is left to write follows on its own.
+    // Wait for the server to finish its background writes.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let (disk, cpu) = since(cluster);
     figures.push(("compaction, processor s", cpu));
     figures.push(("written to the device, MB", disk));
     figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
 
-    // Long enough for whatever a server puts off to fall due.
+    // Overwrite enough keys that any work the server defers is included in the measurement.
     let (begun, more) = (Instant::now(), keys / 8);
     puts(cluster, more, move |n| scattered(OVERWRITES + n)).await;
     let rate = more as f64 / begun.elapsed().as_secs_f64();

@@ -1,4 +1,4 @@
-//! What clients do: single requests, and many of them at once.
+//! Client workloads: single requests and concurrent load.
 
 use crate::cluster::Cluster;
 use crate::grpc::{Connection, Outcome};
@@ -27,30 +27,31 @@ impl Load {
     }
 }
 
-/// What one case on one server gave.
+/// The results of one load on one server.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Figures {
+pub struct Metrics {
     pub per_second: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
     pub cpu_us: f64,
 }
 
-/// Closed-loop load: each client sends its next request when the last one is answered. At most
-/// 100 clients share a connection.
-pub async fn run(cluster: &Cluster, load: Load, clients: usize, seconds: f64) -> Figures {
+/// Runs a closed-loop load for `seconds`: each client sends its next request when it receives the
+/// previous response. At most 100 clients share a connection.
+pub async fn run(cluster: &Cluster, load: Load, clients: usize, seconds: f64) -> Metrics {
     let all = Duration::from_secs_f64(seconds);
     run_until(cluster, load, clients, all / 10, tokio::time::sleep(all)).await
 }
 
-/// What happens while caches and connections get `warm` is not counted.
+/// Runs a closed-loop load until `end` resolves. Requests that start during the initial warm-up
+/// period `warm_up` are not counted.
 pub async fn run_until(
     cluster: &Cluster,
     load: Load,
     clients: usize,
-    warm: Duration,
+    warm_up: Duration,
     end: impl Future<Output = ()>,
-) -> Figures {
+) -> Metrics {
     let addresses = cluster.addresses();
     let mut connections = Vec::new();
     for at in 0..clients.div_ceil(100).max(addresses.len().min(clients)) {
@@ -60,16 +61,16 @@ pub async fn run_until(
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
     let latencies = Rc::new(RefCell::new(Vec::<u32>::with_capacity(1 << 20)));
     let failures = Rc::new(Cell::new(0_u64));
-    let counted_from = Instant::now() + warm;
-    let is_over = Rc::new(Cell::new(false));
+    let counted_from = Instant::now() + warm_up;
+    let should_stop = Rc::new(Cell::new(false));
     let mut tasks = Vec::new();
     for client in 0..clients {
         let connection = connections[client % connections.len()].clone();
         let (value, latencies, failures) = (value.clone(), latencies.clone(), failures.clone());
-        let is_over = is_over.clone();
+        let should_stop = should_stop.clone();
         let mut state = 0x9e37_79b9_u64.wrapping_mul(client as u64 + 1) | 1;
         tasks.push(tokio::task::spawn_local(async move {
-            while !is_over.get() {
+            while !should_stop.get() {
                 let start = Instant::now();
                 state ^= state << 13;
                 state ^= state >> 7;
@@ -90,7 +91,7 @@ pub async fn run_until(
     tokio::time::sleep_until(counted_from.into()).await;
     let cpu = cluster.cpu_seconds();
     end.await;
-    is_over.set(true);
+    should_stop.set(true);
     for task in tasks {
         let _ = task.await;
     }
@@ -105,7 +106,7 @@ pub async fn run_until(
     if failures.get() > 0 {
         eprintln!("{} failures of {} at {}", failures.get(), load.name(), cluster.kind.name());
     }
-    Figures {
+    Metrics {
         per_second: latencies.len() as f64 / took,
         p50_ms: at(0.5),
         p99_ms: at(0.99),
@@ -127,7 +128,7 @@ pub async fn request(connection: &Connection, load: Load, key: Bytes, value: Byt
     Ok(())
 }
 
-/// Waits until a put goes through every member.
+/// Waits until every member serves a linearizable get.
 pub async fn wait_ready(cluster: &Cluster) {
     let limit = Instant::now() + Duration::from_secs(60);
     for address in cluster.addresses() {
@@ -141,14 +142,14 @@ pub async fn wait_ready(cluster: &Cluster) {
     }
 }
 
-/// One linearizable read on a fresh connection.
+/// Sends one linearizable get on a new connection.
 pub async fn first_get(address: &str) -> Outcome<()> {
     let connection = Connection::open(address).await?;
     let key = Bytes::from_static(b"key-000000000000");
     request(&connection, Load::Get { serializable: false }, key, Bytes::new()).await
 }
 
-/// By 500 clients, the n-th to the key with the number `key_of(n)`.
+/// Sends `count` puts from 500 concurrent clients. Put `n` writes the key with number `key_of(n)`.
 pub async fn puts(cluster: &Cluster, count: u64, key_of: impl Fn(u64) -> u64 + Copy + 'static) {
     let mut connections = Vec::new();
     let address = &cluster.addresses()[0];
@@ -178,14 +179,15 @@ pub async fn puts(cluster: &Cluster, count: u64, key_of: impl Fn(u64) -> u64 + C
     }
 }
 
-/// The newest.
+/// Returns the current revision.
 pub async fn revision(connection: &Connection) -> i64 {
     let get = pb::RangeRequest { key: "\0".into(), limit: 1, ..Default::default() };
     let got = connection.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &get);
     got.await.expect("a get").header.map_or(0, |header| header.revision)
 }
 
-/// Drops the history before `revision`; `physical` waits until it is gone.
+/// Compacts the history before `revision`. With `physical`, waits until the old versions are
+/// removed.
 pub async fn compact(connection: &Connection, revision: i64, physical: bool) {
     let compact = pb::CompactionRequest { revision, physical };
     let done = connection.call::<_, pb::CompactionResponse>("/etcdserverpb.KV/Compact", &compact);

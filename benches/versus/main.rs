@@ -1,15 +1,18 @@
-//! Quorate beside etcd, alternately in one run, as ratios.
+//! Benchmarks Quorate against etcd. One run alternates between the two servers and reports ratios.
 //!
-//!   benches/get-etcd.sh /tmp/etcd35
-//!   cargo bench --features inside --bench versus -- --etcd /tmp/etcd35/usr/bin/etcd
+//! ```text
+//! benches/get-etcd.sh /tmp/etcd35
+//! cargo bench --features inside --bench versus -- --etcd /tmp/etcd35/usr/bin/etcd
+//! ```
 //!
-//! `--help` names the options. Servers listen on 127.0.0.1 only, with fsync on; every load is bounded; the
-//! data is below a temporary folder that is removed at the end. One figure means little on a shared
-//! machine: read the ratios, which are medians over rounds that alternate between the servers.
+//! `--help` lists the options. The servers listen only on 127.0.0.1 and run with fsync enabled.
+//! Every load is bounded, and the data is kept in a temporary directory that is removed at the end.
+//! Absolute figures are unreliable on a shared machine, so read the ratios, which are medians over
+//! the alternating rounds.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a benchmark looks at the real clock and works on real files"
+    reason = "benchmarks use the real clock and real files"
 )]
 
 mod age;
@@ -17,14 +20,14 @@ mod cluster;
 mod counters;
 mod floor;
 mod grpc;
-#[allow(dead_code, reason = "it serves the tests in tests/it as well")]
+#[allow(dead_code, reason = "shared with the tests in tests/it")]
 #[path = "../../tests/it/harness.rs"]
 mod harness;
 mod keyspaces;
 mod large;
 mod loads;
 mod mix;
-#[allow(dead_code, reason = "it serves the tests as well")]
+#[allow(dead_code, reason = "shared with the tests in tests/it")]
 #[path = "../../tests/it/tls/pki/mod.rs"]
 mod pki;
 mod plot;
@@ -98,21 +101,21 @@ struct Options {
 }
 
 fn main() {
-    floor::serve_if_asked();
-    // Cargo begins in cli/.
+    floor::serve_if_member();
+    // Cargo runs the benchmark in cli/, but relative paths should refer to the repository root.
     std::env::set_current_dir(harness::repository()).expect("the repository is there");
     let options = Options::parse();
     if !options.plot.is_empty() {
         return plot::draw(&options.plot);
     }
     let local = tokio::task::LocalSet::new();
-    let is_dearer = local.block_on(&harness::runtime(), run(&options));
-    if is_dearer {
+    let has_regression = local.block_on(&harness::runtime(), run(&options));
+    if has_regression {
         std::process::exit(1);
     }
 }
 
-/// Whether something costs more than it should.
+/// Runs the selected benchmarks. Returns true if `--counters` found a regression.
 async fn run(options: &Options) -> bool {
     if let Some(what) = &options.counters {
         return counters::run(options, what == "write").await;
@@ -134,7 +137,7 @@ async fn run(options: &Options) -> bool {
         return false;
     }
     if !options.builds.is_empty() {
-        throughput::of_builds(options).await;
+        throughput::compare_builds(options).await;
         return false;
     }
     if let Some(minutes) = options.mix {
@@ -156,7 +159,7 @@ async fn run(options: &Options) -> bool {
     false
 }
 
-/// One of each that takes part: etcd only when its path was given.
+/// Starts one cluster per server under test. etcd is included only if `--etcd` was given.
 async fn servers(options: &Options, members: usize, secure: bool, has_floor: bool) -> Vec<Cluster> {
     let mut clusters = Vec::new();
     for (kind, binary) in kinds(options) {
@@ -177,7 +180,8 @@ fn kinds(options: &Options) -> Vec<(Kind, PathBuf)> {
     etcd.chain([(Kind::Quorate, options.quorate.clone())]).collect()
 }
 
-/// A B, B A, A B, ...: nobody always runs on the warmer machine.
+/// Returns the order in which the servers run in `round`. The order alternates (A B, B A, ...), so
+/// that no server always gets the warmer machine.
 fn order(count: usize, round: usize) -> Vec<usize> {
     if round.is_multiple_of(2) { (0..count).collect() } else { (0..count).rev().collect() }
 }
@@ -187,7 +191,8 @@ fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(0.0)
 }
 
-/// The median of one figure's ratio, round by round. Not a number without the other server.
+/// Returns the median of the per-round ratios `pick(rounds[i]) / pick(to[i])`, or NaN if `to` is
+/// empty.
 fn ratio<T>(rounds: &[T], to: &[T], pick: fn(&T) -> f64) -> f64 {
     if to.is_empty() {
         return f64::NAN;
@@ -195,11 +200,12 @@ fn ratio<T>(rounds: &[T], to: &[T], pick: fn(&T) -> f64) -> f64 {
     median(rounds.iter().zip(to).map(|(one, other)| pick(one) / pick(other)).collect())
 }
 
-/// What the device below a folder has written so far, by its own count: others on the machine are in it.
-fn written_mb(folder: &std::path::Path) -> f64 {
+/// Returns the MB written so far to the block device that holds `dir`. The count includes the
+/// writes of other processes.
+fn written_mb(dir: &std::path::Path) -> f64 {
     use std::os::unix::fs::MetadataExt as _;
-    let _ = std::process::Command::new("sync").arg("-f").arg(folder).status();
-    let device = std::fs::metadata(folder).map_or(0, |meta| meta.dev());
+    let _ = std::process::Command::new("sync").arg("-f").arg(dir).status();
+    let device = std::fs::metadata(dir).map_or(0, |meta| meta.dev());
     let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xfff00));
     let path = format!("/sys/dev/block/{major}:{minor}/stat");
     let stat = std::fs::read_to_string(path).unwrap_or_default();

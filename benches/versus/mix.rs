@@ -1,13 +1,15 @@
-//! One server under the load of a middling Kubernetes cluster, for as long as one likes: objects of 2 KB that
-//! are updated by compare and put, nodes that renew their leases, events that expire, reads, lists and watchers
-//! beside them, a compaction every five minutes. The rates are fixed: what differs between servers is what they
-//! take for it. One line a minute goes into a file.
+//! Runs the workload of a medium-sized Kubernetes cluster on one server, for any number of minutes.
+//! The workload has compare-and-put updates of 2 KB objects, node lease renewals, expiring events,
+//! gets, lists, watchers, and a compaction every five minutes. The request rates are fixed, so
+//! servers differ in latency and resource use. The results go to a CSV file, one line per minute.
 //!
-//! Two servers at the same time, each on a device of its own, and then both in one picture:
+//! To run two servers at the same time, each on its own device, and plot both results:
 //!
-//!   TMPDIR=/mnt/a cargo bench --features inside --bench versus -- --mix 60 --csv quorate.csv &
-//!   TMPDIR=/mnt/b cargo bench --features inside --bench versus -- --mix 60 --csv etcd.csv --etcd /tmp/etcd35/usr/bin/etcd
-//!   cargo bench --features inside --bench versus -- --plot quorate=quorate.csv,etcd=etcd.csv
+//! ```text
+//! TMPDIR=/mnt/a cargo bench --features inside --bench versus -- --mix 60 --csv quorate.csv &
+//! TMPDIR=/mnt/b cargo bench --features inside --bench versus -- --mix 60 --csv etcd.csv --etcd /tmp/etcd35/usr/bin/etcd
+//! cargo bench --features inside --bench versus -- --plot quorate=quorate.csv,etcd=etcd.csv
+//! ```
 
 use crate::cluster::Cluster;
 use crate::grpc::{Connection, Outcome};
@@ -20,18 +22,18 @@ use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// How many there are, how large, and how many are written a second.
-struct Things {
-    folder: &'static str,
+/// A kind of Kubernetes object: its key prefix, count, value size and update rate.
+struct ObjectKind {
+    key_prefix: &'static str,
     count: usize,
     value_bytes: usize,
     per_second: u64,
 }
 
-const OBJECTS: Things =
-    Things { folder: "/registry/pods/", count: 20_000, value_bytes: 2_000, per_second: 100 };
-const LEASES: Things =
-    Things { folder: "/registry/leases/", count: 1_000, value_bytes: 300, per_second: 100 };
+const OBJECTS: ObjectKind =
+    ObjectKind { key_prefix: "/registry/pods/", count: 20_000, value_bytes: 2_000, per_second: 100 };
+const LEASES: ObjectKind =
+    ObjectKind { key_prefix: "/registry/leases/", count: 1_000, value_bytes: 300, per_second: 100 };
 const EVENTS_PER_SECOND: u64 = 20;
 const EVENT_TTL: Duration = Duration::from_secs(15 * 60);
 const GETS_PER_SECOND: u64 = 100;
@@ -41,7 +43,7 @@ const WATCHERS: usize = 10;
 const COMPACTED_EVERY_MINUTES: u64 = 5;
 const STEP: Duration = Duration::from_millis(10);
 
-/// One line of the file; the first is the names.
+/// Column names of the CSV file.
 pub const COLUMNS: [&str; 8] = [
     "minute",
     "requests/s",
@@ -53,7 +55,7 @@ pub const COLUMNS: [&str; 8] = [
     "processor, % of a core",
 ];
 
-/// What the last minute took, in microseconds.
+/// Request latencies of the current minute, in microseconds.
 #[derive(Default)]
 struct Minute {
     writes: Vec<u32>,
@@ -63,7 +65,7 @@ struct Minute {
 
 struct Client {
     connections: Vec<Connection>,
-    /// The revision that each object was last seen with.
+    /// The last seen mod revision of each object.
     objects: RefCell<Vec<i64>>,
     leases: RefCell<Vec<i64>>,
     minute: RefCell<Minute>,
@@ -94,7 +96,7 @@ pub async fn run(options: &Options, minutes: u64) {
 
     let mut text = COLUMNS.join(";") + "\n";
     let mut compacted_next = revision(client.connection(0)).await;
-    let mut at = (written_mb(cluster.folder()), cluster.cpu_seconds());
+    let mut at = (written_mb(cluster.dir()), cluster.cpu_seconds());
     for minute in 1..=minutes {
         let begun = Instant::now();
         if minute % COMPACTED_EVERY_MINUTES == 0 {
@@ -103,7 +105,7 @@ pub async fn run(options: &Options, minutes: u64) {
             tokio::task::spawn_local(async move { compact(&connection, at, false).await });
         }
         client.work(minute).await;
-        let now = (written_mb(cluster.folder()), cluster.cpu_seconds());
+        let now = (written_mb(cluster.dir()), cluster.cpu_seconds());
         let took = begun.elapsed().as_secs_f64();
         let Minute { writes, gets, lists } = client.minute.take();
         let figures = [
@@ -129,32 +131,34 @@ fn p99_ms(mut took: Vec<u32>) -> f64 {
     took.get(took.len() * 99 / 100).map_or(f64::NAN, |micros| f64::from(*micros) / 1e3)
 }
 
-/// Takes every change of the objects, as a controller does.
+/// Watches all objects and discards the events, to model a controller.
 async fn watch(connection: Connection) {
-    let (key, range_end) = prefix(OBJECTS.folder);
+    let (key, range_end) = prefix(OBJECTS.key_prefix);
     let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
     let create = pb::WatchRequest { request_union: Some(create) };
-    let answers = connection.stream("/etcdserverpb.Watch/Watch", &[create]).await;
-    let mut answers = answers.expect("a stream");
-    while let Ok(Some(_)) = answers.next().await {}
+    let responses = connection.stream("/etcdserverpb.Watch/Watch", &[create]).await;
+    let mut responses = responses.expect("a stream");
+    while let Ok(Some(_)) = responses.next().await {}
 }
 
-fn prefix(folder: &str) -> (Bytes, Bytes) {
-    let mut end = folder.as_bytes().to_vec();
+fn prefix(key_prefix: &str) -> (Bytes, Bytes) {
+    let mut end = key_prefix.as_bytes().to_vec();
     *end.last_mut().expect("a folder has a name") += 1;
-    (folder.to_owned().into(), end.into())
+    (key_prefix.to_owned().into(), end.into())
 }
 
 impl Client {
-    /// A minute's requests, each sent when it is due, whether or not those before it are answered.
+    /// Sends one minute of open-loop load: each request is sent on schedule, whether or not earlier
+    /// requests have completed.
     async fn work(self: &Rc<Client>, minute: u64) {
         let granted = self.grant().await.expect("a lease");
         let begun = tokio::time::Instant::now();
         let steps = 60_000 / STEP.as_millis() as u64;
         for step in 0..steps {
             tokio::time::sleep_until(begun + STEP * step as u32).await;
-            // How many of a kind are due with this step; which of them is drawn from kind and number.
+            // Yields one pseudo-random number per request of `kind` that is due in this step. The
+            // number selects the key.
             let due = |kind: u64, per_second: u64| {
                 let until = |step: u64| step * per_second * STEP.as_millis() as u64 / 1000;
                 (until(step)..until(step + 1)).map(move |n| {
@@ -216,10 +220,11 @@ impl Client {
         &self.connections[at % self.connections.len()]
     }
 
-    /// A new value if nobody else was faster; otherwise what is there now.
-    async fn update(&self, things: &Things, seen: &RefCell<Vec<i64>>, at: usize) -> Outcome<()> {
-        let key = Bytes::from(format!("{}{at:06}", things.folder));
-        let value = vec![b'v'; things.value_bytes].into();
+    /// Updates object `at` with a Kubernetes-style txn: puts a new value if the mod revision is
+    /// unchanged, and otherwise reads the current value.
+    async fn update(&self, object_kind: &ObjectKind, seen: &RefCell<Vec<i64>>, at: usize) -> Outcome<()> {
+        let key = Bytes::from(format!("{}{at:06}", object_kind.key_prefix));
+        let value = vec![b'v'; object_kind.value_bytes].into();
         let compare = pb::Compare {
             key: key.clone(),
             target: pb::compare::CompareTarget::Mod.into(),
@@ -261,8 +266,8 @@ impl Client {
     }
 
     async fn get(&self, at: usize, limit: i64) -> Outcome<()> {
-        let key = format!("{}{at:06}", OBJECTS.folder).into();
-        let range_end = if limit == 1 { Bytes::new() } else { prefix(OBJECTS.folder).1 };
+        let key = format!("{}{at:06}", OBJECTS.key_prefix).into();
+        let range_end = if limit == 1 { Bytes::new() } else { prefix(OBJECTS.key_prefix).1 };
         let get = pb::RangeRequest { key, range_end, limit, ..Default::default() };
         self.connection(at).measure("/etcdserverpb.KV/Range", &get).await?;
         Ok(())

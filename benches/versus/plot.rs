@@ -1,4 +1,4 @@
-//! The figures of several mixes beside each other, a small chart for each column.
+//! Plots the results of several `--mix` runs together, with one chart per CSV column.
 
 use crate::mix::COLUMNS;
 use plotters::prelude::*;
@@ -9,7 +9,7 @@ const COLOURS: [RGBColor; 3] =
 
 type Points = Vec<(f64, f64)>;
 
-/// `mixes` as `NAME=CSV`.
+/// Writes mix.svg. Each element of `mixes` has the form `NAME=CSV`.
 pub fn draw(mixes: &[String]) {
     let mixes: Vec<(&str, Vec<Points>)> = mixes
         .iter()
@@ -46,7 +46,7 @@ pub fn draw(mixes: &[String]) {
     println!("{FILE}");
 }
 
-/// Minute and figure, column by column.
+/// Reads a CSV file into one series of (minute, value) points per column.
 fn read(path: &str) -> Vec<Points> {
     let text = std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{path}: {error}"));
     let mut columns = vec![Points::new(); COLUMNS.len() - 1];

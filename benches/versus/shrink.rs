@@ -1,13 +1,15 @@
-//! What writers feel of a file that gets shorter by itself. etcd's never does.
+//! Measures put throughput and latency while the store file shrinks automatically. There is no
+//! comparison with etcd, whose file never shrinks by itself.
 
 use crate::Options;
 use crate::cluster::{Cluster, Kind};
 use crate::grpc::Connection;
-use crate::loads::{self, Figures, KEY_SPACE, Load, compact, puts, revision, wait_ready};
+use crate::loads::{self, Metrics, KEY_SPACE, Load, compact, puts, revision, wait_ready};
 use quorate::api::proto::etcdserverpb as pb;
 use std::time::{Duration, Instant};
 
-/// So few that they do not fill the room again before it is given back.
+/// Number of clients. It is low, so that their writes do not refill the free space before the file
+/// shrinks.
 const CLIENTS: usize = 10;
 const DELETED_AT_ONCE: u64 = 10_000;
 
@@ -16,14 +18,14 @@ pub async fn run(options: &Options) {
     wait_ready(&cluster).await;
     puts(&cluster, options.keys, |n| KEY_SPACE + n).await;
     println!("\n== {CLIENTS} clients put; the older two thirds of {} keys go", options.keys);
-    let tell = |when: &str, figures: Figures| {
-        let Figures { per_second, p50_ms, p99_ms, .. } = figures;
+    let print_row = |when: &str, figures: Metrics| {
+        let Metrics { per_second, p50_ms, p99_ms, .. } = figures;
         let file = cluster.store_mb();
         println!(
             "{when:<28} {per_second:>7.0}/s  p50 {p50_ms:.2} ms  p99 {p99_ms:.2} ms  file {file:.0} MB"
         );
     };
-    tell("before", loads::run(&cluster, Load::Put, CLIENTS, options.seconds).await);
+    print_row("before", loads::run(&cluster, Load::Put, CLIENTS, options.seconds).await);
 
     let connection = Connection::open(&cluster.addresses()[0]).await.expect("a connection");
     let key = |n: u64| format!("key-{:012}", KEY_SPACE + n).into();
@@ -35,13 +37,13 @@ pub async fn run(options: &Options) {
     }
     compact(&connection, revision(&connection).await, true).await;
 
-    let (begun, long) = (Instant::now(), cluster.store_mb());
+    let (begun, initial_mb) = (Instant::now(), cluster.store_mb());
     let shrunk = async {
-        while cluster.store_mb() > long * 0.7 && begun.elapsed() < Duration::from_secs(60) {
+        while cluster.store_mb() > initial_mb * 0.7 && begun.elapsed() < Duration::from_secs(60) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     let during = loads::run_until(&cluster, Load::Put, CLIENTS, Duration::ZERO, shrunk).await;
-    tell(&format!("while it shrinks, {:.1} s", begun.elapsed().as_secs_f64()), during);
-    tell("after", loads::run(&cluster, Load::Put, CLIENTS, options.seconds).await);
+    print_row(&format!("while it shrinks, {:.1} s", begun.elapsed().as_secs_f64()), during);
+    print_row("after", loads::run(&cluster, Load::Put, CLIENTS, options.seconds).await);
 }

@@ -1,7 +1,8 @@
-//! Puts and gets by more and more clients; beside the database's figures stands what the machine can do at best.
+//! Measures put and get throughput at increasing numbers of clients, and compares it with etcd and
+//! with the minimal server in `floor`.
 
 use crate::cluster::{Cluster, Kind};
-use crate::loads::{self, Figures, KEY_SPACE, Load, VALUE_BYTES};
+use crate::loads::{self, Metrics, KEY_SPACE, Load, VALUE_BYTES};
 use crate::{Options, median, order, ratio, servers};
 use std::path::PathBuf;
 
@@ -32,13 +33,14 @@ pub async fn run(options: &Options, members: usize, clients: &[usize], secure: b
     let loads = [Load::Put, Load::Get { serializable: false }, Load::Get { serializable: true }];
     for load in loads {
         for &clients in clients {
-            report(load, clients, &clusters, &in_turn(options, &clusters, load, clients).await);
+            report(load, clients, &clusters, &run_rounds(options, &clusters, load, clients).await);
         }
     }
 }
 
-/// Before and after a change.
-pub async fn of_builds(options: &Options) {
+/// Compares the put throughput of the Quorate binaries in `--builds`, for example before and after
+/// a change.
+pub async fn compare_builds(options: &Options) {
     for &members in &options.members {
         let start = |build: &PathBuf| Cluster::start(Kind::Quorate, build, members, false);
         let clusters: Vec<Cluster> = options.builds.iter().map(start).collect();
@@ -47,9 +49,9 @@ pub async fn of_builds(options: &Options) {
         }
         for &clients in &options.clients {
             println!("== {members} member(s), {clients} clients: puts/s, p50 ms, p99 ms, cpu us");
-            let all = in_turn(options, &clusters, Load::Put, clients).await;
+            let all = run_rounds(options, &clusters, Load::Put, clients).await;
             for (build, rounds) in options.builds.iter().zip(all) {
-                let Figures { per_second, p50_ms, p99_ms, cpu_us } = middle(&rounds);
+                let Metrics { per_second, p50_ms, p99_ms, cpu_us } = medians(&rounds);
                 let build = build.display();
                 println!("{per_second:>9.0} {p50_ms:>8.2} {p99_ms:>8.2} {cpu_us:>7.1}  {build}");
             }
@@ -57,13 +59,13 @@ pub async fn of_builds(options: &Options) {
     }
 }
 
-/// The rounds of each cluster.
-async fn in_turn(
+/// Runs `load` on the clusters in alternating order. Returns each cluster's results per round.
+async fn run_rounds(
     options: &Options,
     clusters: &[Cluster],
     load: Load,
     clients: usize,
-) -> Vec<Vec<Figures>> {
+) -> Vec<Vec<Metrics>> {
     let mut all = vec![Vec::new(); clusters.len()];
     for round in 0..options.rounds {
         for at in order(clusters.len(), round) {
@@ -73,9 +75,9 @@ async fn in_turn(
     all
 }
 
-fn middle(rounds: &[Figures]) -> Figures {
-    let of = |pick: fn(&Figures) -> f64| median(rounds.iter().map(pick).collect());
-    Figures {
+fn medians(rounds: &[Metrics]) -> Metrics {
+    let of = |pick: fn(&Metrics) -> f64| median(rounds.iter().map(pick).collect());
+    Metrics {
         per_second: of(|f| f.per_second),
         p50_ms: of(|f| f.p50_ms),
         p99_ms: of(|f| f.p99_ms),
@@ -83,14 +85,14 @@ fn middle(rounds: &[Figures]) -> Figures {
     }
 }
 
-fn report(load: Load, clients: usize, clusters: &[Cluster], all: &[Vec<Figures>]) {
+fn report(load: Load, clients: usize, clusters: &[Cluster], all: &[Vec<Metrics>]) {
     let of = |kind: Kind| {
         let at = clusters.iter().position(|cluster| cluster.kind == kind);
         at.map_or(&[][..], |at| &all[at])
     };
     let (etcd, quorate, floor) = (of(Kind::Etcd), of(Kind::Quorate), of(Kind::Floor));
     print!("{:<20} {clients:>7} |", load.name());
-    for Figures { per_second, p50_ms, p99_ms, cpu_us } in [middle(etcd), middle(quorate)] {
+    for Metrics { per_second, p50_ms, p99_ms, cpu_us } in [medians(etcd), medians(quorate)] {
         print!(" {per_second:>9.0} {p50_ms:>8.2} {p99_ms:>8.2} {cpu_us:>7.1} |");
     }
     println!(
@@ -99,7 +101,7 @@ fn report(load: Load, clients: usize, clusters: &[Cluster], all: &[Vec<Figures>]
         ratio(quorate, etcd, |f| f.p50_ms),
         ratio(quorate, etcd, |f| f.p99_ms),
         ratio(quorate, etcd, |f| f.cpu_us),
-        middle(floor).per_second,
+        medians(floor).per_second,
         ratio(quorate, floor, |f| f.per_second),
     );
 }

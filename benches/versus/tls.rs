@@ -1,6 +1,7 @@
-//! TLS throughput and handshakes a second, for etcd and for several builds of Quorate in one run.
+//! Measures TLS throughput and handshakes per second, for etcd and for several builds of Quorate in
+//! one run.
 
-use crate::cluster::{Cluster, Kind, ran};
+use crate::cluster::{Cluster, Kind, cpu_time};
 use crate::grpc::Connection;
 use crate::loads::{self, Load};
 use crate::pki::chains::Chain;
@@ -17,7 +18,7 @@ const CLIENTS: usize = 100;
 const LARGE_VALUE_BYTES: usize = 1 << 20;
 const HANDSHAKE_THREADS: usize = 4;
 
-/// Operations a second, and the server's CPU microseconds for each.
+/// Operations per second, and server CPU time per operation in microseconds.
 type Round = (f64, f64);
 
 pub async fn run(options: &Options) {
@@ -25,7 +26,8 @@ pub async fn run(options: &Options) {
     binaries.extend(options.builds.iter().map(|build| (Kind::Quorate, build.clone())));
     throughput(options, &binaries).await;
     for kind in ["P-256", "RSA-2048", "P-521"] {
-        // Starting a server blocks on a runtime of its own, which this thread cannot do.
+        // Use another thread, because starting a server calls `block_on`, which is not allowed
+        // inside this runtime.
         std::thread::scope(|scope| _ = scope.spawn(|| handshakes(options, &binaries, kind)));
     }
 }
@@ -72,34 +74,35 @@ async fn large_gets(cluster: &Cluster, seconds: f64) -> Round {
     let value = vec![b'v'; LARGE_VALUE_BYTES].into();
     loads::request(&connection, Load::Put, "large".into(), value).await.expect("a put");
     let get = pb::RangeRequest { key: "large".into(), serializable: true, ..Default::default() };
-    let (begun, cpu, mut count) = (Instant::now(), cluster.ran(), 0);
+    let (begun, cpu, mut count) = (Instant::now(), cluster.cpu_time(), 0);
     while begun.elapsed().as_secs_f64() < seconds {
         let bytes = connection.measure("/etcdserverpb.KV/Range", &get).await.expect("a get");
         assert!(bytes > LARGE_VALUE_BYTES, "the value is missing");
         count += 1;
     }
-    round(count, begun.elapsed(), cluster.ran().saturating_sub(cpu))
+    round(count, begun.elapsed(), cluster.cpu_time().saturating_sub(cpu))
 }
 
 fn round(count: usize, elapsed: Duration, cpu: Duration) -> Round {
     (count as f64 / elapsed.as_secs_f64(), cpu.as_secs_f64() * 1e6 / count as f64)
 }
 
-/// Each connection presents the same P-256 client certificate with TLS 1.3, and makes one request.
+/// Measures full and resumed handshakes per second. Each connection uses TLS 1.3, presents the same
+/// P-256 client certificate, and makes one request.
 fn handshakes(options: &Options, binaries: &[(Kind, PathBuf)], key_type: &'static str) {
     let issued = Chain::default().issue();
-    let mut own = Spec::leaf("leaf");
-    own.key.kind = key_type;
+    let mut server_spec = Spec::leaf("leaf");
+    server_spec.key.kind = key_type;
     let start = |(_, binary): &(Kind, PathBuf)| {
         let mut server = Server::with_tls(binary, "");
-        server.set_file("cert-file", pem("CERTIFICATE", &own.signed_by(&Spec::ca("root"))));
-        server.set_file("key-file", own.key.pem());
+        server.set_file("cert-file", pem("CERTIFICATE", &server_spec.signed_by(&Spec::ca("root"))));
+        server.set_file("key-file", server_spec.key.pem());
         server.set_file("trusted-ca-file", &issued.trusted);
         server.start().ok().map(|()| server)
     };
     let servers: Vec<Option<Server>> = binaries.iter().map(start).collect();
     for (name, kind) in [("full", HandshakeKind::Full), ("resumed", HandshakeKind::Resumed)] {
-        // A resumed handshake does not use the key.
+        // A resumed handshake does not use the server's key, so measure it for one key type only.
         if kind == HandshakeKind::Resumed && key_type != "P-256" {
             continue;
         }
@@ -117,14 +120,14 @@ fn handshakes(options: &Options, binaries: &[(Kind, PathBuf)], key_type: &'stati
         let mut all = vec![Vec::new(); servers.len()];
         for at in (0..options.rounds).flat_map(|round| order(servers.len(), round)) {
             let Some(server) = &servers[at] else { continue };
-            let (begun, cpu) = (Instant::now(), ran(&server.member));
+            let (begun, cpu) = (Instant::now(), cpu_time(&server.member));
             let end = begun + Duration::from_secs_f64(options.seconds);
             let count = std::thread::scope(|scope| {
                 let threads =
                     [(); HANDSHAKE_THREADS].map(|()| scope.spawn(|| connect_until(server, end)));
                 threads.map(|thread| thread.join().expect("no panic")).iter().sum()
             });
-            all[at].push(round(count, begun.elapsed(), ran(&server.member).saturating_sub(cpu)));
+            all[at].push(round(count, begun.elapsed(), cpu_time(&server.member).saturating_sub(cpu)));
         }
         report(&format!("{name} handshakes, server key {key_type}"), binaries, &all);
     }

@@ -1,7 +1,7 @@
-//! Watchers of one key, and writers that change it: how many events a second reach them all.
+//! Measures watch fan-out: the events per second delivered to many watchers of one key.
 
 use crate::cluster::Cluster;
-use crate::grpc::{Answers, Connection, Outcome};
+use crate::grpc::{ResponseStream, Connection, Outcome};
 use crate::loads::{Load, VALUE_BYTES, request};
 use crate::{median, order, ratio, servers};
 use bytes::{Buf, Bytes};
@@ -11,7 +11,7 @@ use std::time::Instant;
 
 const WATCHERS: usize = 1_000;
 const KEY: &[u8] = b"watched";
-/// Streams, writers, and how many puts they do.
+/// Each case is (watch streams, writers, total puts).
 const CASES: [(usize, usize, usize); 4] =
     [(WATCHERS, 1, 300), (WATCHERS, 8, 1_000), (10, 1, 1_000), (10, 8, 5_000)];
 
@@ -45,7 +45,7 @@ pub async fn run(options: &crate::Options) {
     }
 }
 
-/// Events a second, and the server's processor time for each in microseconds.
+/// Returns the delivered events per second, and the server's CPU time per event in microseconds.
 async fn fan_out(cluster: &Cluster, streams: usize, writers: usize, puts: usize) -> (f64, f64) {
     let address = &cluster.addresses()[0];
     let mut connections = Vec::new();
@@ -59,18 +59,18 @@ async fn fan_out(cluster: &Cluster, streams: usize, writers: usize, puts: usize)
     for at in 0..streams {
         let creates = vec![create.clone(); WATCHERS / streams];
         let connection = &connections[at % connections.len()];
-        let mut answers =
+        let mut responses =
             connection.stream("/etcdserverpb.Watch/Watch", &creates).await.expect("a stream");
         for _ in 0..creates.len() {
-            answers.next().await.expect("a stream").expect("that a watcher is there");
+            responses.next().await.expect("a stream").expect("that a watcher is there");
         }
-        watching.push(answers);
+        watching.push(responses);
     }
     let (begun, cpu) = (Instant::now(), cluster.cpu_seconds());
     let expected = puts * WATCHERS / streams;
     let readers: Vec<_> = watching
         .into_iter()
-        .map(|answers| tokio::task::spawn_local(read(answers, expected)))
+        .map(|responses| tokio::task::spawn_local(read(responses, expected)))
         .collect();
     let writers = (0..writers).map(|at| {
         let (connection, count) = (connections[at % connections.len()].clone(), puts / writers);
@@ -93,17 +93,17 @@ async fn fan_out(cluster: &Cluster, streams: usize, writers: usize, puts: usize)
     (events / begun.elapsed().as_secs_f64(), used * 1e6 / events)
 }
 
-async fn read(mut answers: Answers, expected: usize) -> Outcome<()> {
+async fn read(mut responses: ResponseStream, expected: usize) -> Outcome<()> {
     let mut seen = 0;
     while seen < expected {
-        let message = answers.next().await?.ok_or("the stream has ended")?;
+        let message = responses.next().await?.ok_or("the stream has ended")?;
         seen += events(message).map_err(|error| error.to_string())?;
     }
     Ok(())
 }
 
-/// How many events a response holds: they are counted, not decoded, as the reader shares the machine with
-/// the server.
+/// Counts the events in an encoded `WatchResponse`. It does not decode them, because the client
+/// shares the CPU with the server.
 fn events(mut response: Bytes) -> Result<usize, prost::DecodeError> {
     let mut count = 0;
     while response.has_remaining() {
