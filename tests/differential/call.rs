@@ -1,8 +1,8 @@
-//! Every unary RPC as data: its path, its request, its answer.
+//! Represents every unary RPC as data: its path, request and response.
 //!
-//! A call travels as bytes through a codec that does nothing, so that an answer is compared as it
-//! came: decoded here, and refused when it is not the one canonical encoding of what it says
-//! (fields in order, nothing unknown, no zero spelled out), as Go's encoder writes it.
+//! Calls go through a pass-through codec, so that the test sees the response bytes unchanged. A
+//! response is rejected unless it has the canonical encoding that Go's encoder produces: fields in
+//! order, no unknown fields, and no explicit zero values.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::Message as _;
@@ -15,15 +15,15 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// Past this a server that does not answer is taken to hang.
-const CALL_MAX: Duration = Duration::from_secs(10);
+/// Timeout after which a server that has not responded is considered hung.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 macro_rules! rpcs {
     ($($name:ident $path:literal $request:ty, $reply:ty;)*) => {
         #[derive(Clone, Debug, PartialEq)]
         pub enum Call {
             $($name($request),)*
-            /// Any bytes to any path.
+            /// Arbitrary bytes sent to an arbitrary path.
             Raw(&'static str, Bytes),
         }
         #[derive(Clone, Debug, PartialEq)]
@@ -44,8 +44,9 @@ macro_rules! rpcs {
                     Call::Raw(_, bytes) => bytes.clone(),
                 }
             }
-            /// The same RPC with another request, if these bytes are one.
-            pub fn with(&self, bytes: &[u8]) -> Option<Call> {
+            /// Returns a call of the same RPC with the request decoded from `bytes`, or `None` if
+            /// decoding fails.
+            pub fn with_request(&self, bytes: &[u8]) -> Option<Call> {
                 match self {
                     $(Call::$name(_) => <$request>::decode(bytes).ok().map(Call::$name),)*
                     Call::Raw(..) => None,
@@ -65,7 +66,7 @@ macro_rules! rpcs {
             }
         }
         impl Reply {
-            /// The header, where the message has one and the server sent it.
+            /// Returns the response header, if the message type has one and the server sent it.
             pub fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
                 match self {
                     $(Reply::$name(reply) => reply.header.as_mut(),)*
@@ -123,14 +124,14 @@ rpcs! {
     Leader "/v3electionpb.Election/Leader" election::LeaderRequest, election::LeaderResponse;
 }
 
-/// What a server said to one call.
+/// A server's response to one call.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
     Reply(Reply),
     Refused(Code, String),
-    /// Of a stream, as text.
+    /// A response from a stream or the JSON gateway, as text.
     Told(String),
-    /// Not an answer that etcd's encoder could have produced.
+    /// A transport failure, or a response that etcd's encoder could not have produced.
     Broken(String),
 }
 
@@ -141,9 +142,9 @@ pub async fn send(channel: &Channel, call: &Call, metadata: MetadataMap) -> Answ
     }
     let mut request = tonic::Request::new(call.encode());
     *request.metadata_mut() = metadata;
-    request.set_timeout(CALL_MAX);
+    request.set_timeout(CALL_TIMEOUT);
     let path = call.path().parse().expect("a path of ours");
-    match grpc.unary(request, path, Plain).await {
+    match grpc.unary(request, path, RawCodec).await {
         Ok(reply) => match call.decode_reply(reply.get_ref()) {
             Ok(reply) => Answer::Reply(reply),
             Err(text) => Answer::Broken(text),
@@ -152,24 +153,24 @@ pub async fn send(channel: &Channel, call: &Call, metadata: MetadataMap) -> Answ
     }
 }
 
-/// Bytes in, bytes out.
+/// A gRPC codec that passes bytes through unchanged.
 #[derive(Clone, Copy)]
-pub struct Plain;
+pub struct RawCodec;
 
-impl Codec for Plain {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
-    type Encoder = Plain;
-    type Decoder = Plain;
-    fn encoder(&mut self) -> Plain {
-        Plain
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
-    fn decoder(&mut self) -> Plain {
-        Plain
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Plain {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
     fn encode(&mut self, item: Bytes, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
@@ -178,7 +179,7 @@ impl Encoder for Plain {
     }
 }
 
-impl Decoder for Plain {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
     fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {

@@ -1,7 +1,7 @@
-//! The JSON gateway: a call as an HTTP POST, its answer as text.
+//! Sends a call to the JSON gateway as an HTTP POST, and returns the response as text.
 //!
-//! The JSON is made from the same messages by their descriptors, so every generated call can go
-//! this way too. Answers are compared as text, to the byte, with ids and terms evened out.
+//! The JSON is built from the protobuf request and its descriptor, so any generated call can use
+//! the gateway. Responses are compared byte for byte after IDs and terms are normalised.
 
 use crate::call::{Answer, Call};
 use crate::harness::http;
@@ -15,7 +15,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(embedded).expect("descriptors of our own build")
 });
 
-/// Where etcd's gateway has what the generator sends this way.
+/// Maps the gRPC path of each call that the generator sends as JSON to its path in etcd's gateway.
 const PATHS: &[(&str, &str)] = &[
     ("/etcdserverpb.KV/Range", "/v3/kv/range"),
     ("/etcdserverpb.KV/Put", "/v3/kv/put"),
@@ -38,7 +38,7 @@ pub fn post(server: &Server, call: &Call) -> Answer {
     let (_, path) = PATHS.iter().find(|(path, _)| *path == call.path()).expect("see `has`");
     let json = json_of(call);
     match http(&server.address, "POST", path, &json) {
-        Ok((200, body)) => Answer::Told(even(body, server)),
+        Ok((200, body)) => Answer::Told(normalise_json(body, server)),
         Ok((status, body)) => refusal(status, &body),
         Err(text) => Answer::Broken(text),
     }
@@ -57,9 +57,9 @@ fn json_of(call: &Call) -> String {
     String::from_utf8(text).expect("JSON is text")
 }
 
-/// Ids and the term evened out; spaces too, which Go's encoder sets or not from build to build
-/// (there are none in bytes, numbers and names).
-fn even(mut body: String, server: &Server) -> String {
+/// Normalises the IDs and the term in a JSON response. Also removes spaces, which Go's encoder
+/// emits or omits depending on the build. Encoded bytes, numbers and names contain no spaces.
+fn normalise_json(mut body: String, server: &Server) -> String {
     body.retain(|c| c != ' ');
     let body = body
         .replace(&format!("\"cluster_id\":\"{}\"", server.cluster_id), "\"cluster_id\":\"1\"")
@@ -69,17 +69,18 @@ fn even(mut body: String, server: &Server) -> String {
     format!("{before}\"raft_term\":\"1{rest}")
 }
 
-/// The header's revision, in an answer as text: the header comes first.
+/// Extracts the header's revision from a JSON response, in which the header comes first.
 pub fn revision(body: &str) -> Option<i64> {
     let (_, after) = body.split_once("\"revision\":\"")?;
     after.split('"').next()?.parse().ok()
 }
 
-/// 3.5 says its error twice, 3.6 once: what both say, and the HTTP status.
+/// Parses an error response. etcd 3.5 includes the error text twice and 3.6 once, so only the code,
+/// message and HTTP status are kept.
 fn refusal(status: u16, body: &str) -> Answer {
-    let said: Option<serde_json::Value> = serde_json::from_str(body).ok();
-    let code = said.as_ref().and_then(|said| said["code"].as_i64());
-    let text = said.as_ref().and_then(|said| said["message"].as_str());
+    let json: Option<serde_json::Value> = serde_json::from_str(body).ok();
+    let code = json.as_ref().and_then(|json| json["code"].as_i64());
+    let text = json.as_ref().and_then(|json| json["message"].as_str());
     match (code, text) {
         (Some(code), Some(text)) => Answer::Refused(
             Code::from_i32(i32::try_from(code).unwrap_or(-1)),

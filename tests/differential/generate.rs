@@ -1,5 +1,6 @@
-//! Sequences of operations, dense on purpose: a handful of keys, leases and values, and revisions
-//! near the edges, so that nearly every operation meets what an earlier one left.
+//! Generates sequences of operations. The sequences use only a few keys, leases and values, and
+//! revisions near the boundaries, so that nearly every operation interacts with an earlier
+//! operation.
 
 mod auth;
 mod cluster;
@@ -18,9 +19,9 @@ use proptest::sample::select;
 
 pub type Gen<T> = BoxedStrategy<T>;
 
-/// What a sequence is about: its share of each kind of operation.
+/// The scenario of a sequence, which determines its mix of operations.
 #[derive(Clone, Copy, Debug)]
-pub enum Theme {
+pub enum Scenario {
     KeyValues,
     Leases,
     Watches,
@@ -31,42 +32,44 @@ pub enum Theme {
     Gateway,
 }
 
-impl Theme {
-    /// Whether it leaves behind what `play::reset` does not take back: users, members.
-    pub fn leaves_traces(self) -> bool {
-        matches!(self, Theme::Auth | Theme::Cluster)
+impl Scenario {
+    /// Returns whether the scenario leaves state that `play::reset` does not remove: users or
+    /// members.
+    pub fn leaves_state(self) -> bool {
+        matches!(self, Scenario::Auth | Scenario::Cluster)
     }
 }
 
-pub const THEMES: &[Theme] = &[
-    Theme::KeyValues,
-    Theme::Leases,
-    Theme::Watches,
-    Theme::Maintenance,
-    Theme::Auth,
-    Theme::Recipes,
-    Theme::Cluster,
-    Theme::Gateway,
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::KeyValues,
+    Scenario::Leases,
+    Scenario::Watches,
+    Scenario::Maintenance,
+    Scenario::Auth,
+    Scenario::Recipes,
+    Scenario::Cluster,
+    Scenario::Gateway,
 ];
 
-pub fn sequence(theme: Theme, ops: usize) -> Gen<Vec<Op>> {
-    let op = match theme {
-        Theme::KeyValues => prop_oneof![12 => kv::op(), 1 => maintenance::hash()].boxed(),
-        Theme::Leases => prop_oneof![5 => lease::op(), 4 => kv::op()].boxed(),
-        Theme::Watches => prop_oneof![5 => watch::op(), 9 => kv::op(), 1 => lease::op()].boxed(),
-        Theme::Maintenance => prop_oneof![3 => maintenance::op(), 5 => kv::op()].boxed(),
-        Theme::Recipes => prop_oneof![4 => recipes::op(), 1 => lease::op(), 1 => kv::op()].boxed(),
-        Theme::Cluster => prop_oneof![2 => cluster::op(), 1 => kv::op()].boxed(),
-        Theme::Gateway => {
+pub fn sequence(scenario: Scenario, ops: usize) -> Gen<Vec<Op>> {
+    let op = match scenario {
+        Scenario::KeyValues => prop_oneof![12 => kv::op(), 1 => maintenance::hash()].boxed(),
+        Scenario::Leases => prop_oneof![5 => lease::op(), 4 => kv::op()].boxed(),
+        Scenario::Watches => prop_oneof![5 => watch::op(), 9 => kv::op(), 1 => lease::op()].boxed(),
+        Scenario::Maintenance => prop_oneof![3 => maintenance::op(), 5 => kv::op()].boxed(),
+        Scenario::Recipes => prop_oneof![4 => recipes::op(), 1 => lease::op(), 1 => kv::op()].boxed(),
+        Scenario::Cluster => prop_oneof![2 => cluster::op(), 1 => kv::op()].boxed(),
+        Scenario::Gateway => {
             let some = prop_oneof![5 => kv::op(), 1 => lease::op(), 2 => recipes::op()];
             some.prop_map(by_json).boxed()
         }
-        Theme::Auth => return auth::sequence(ops),
+        Scenario::Auth => return auth::sequence(ops),
     };
     prop::collection::vec(op, ops / 2..=ops).boxed()
 }
 
-/// By the gateway, where it has the call. What is filled in while playing stays with gRPC.
+/// Converts a call to a JSON gateway call if the gateway supports it. Operations that need IDs or
+/// leader keys filled in at run time stay on gRPC.
 fn by_json(op: Op) -> Op {
     match op {
         Op::Call(call) if gateway::has(&call) => Op::Json(call),
@@ -74,8 +77,9 @@ fn by_json(op: Op) -> Op {
     }
 }
 
-/// `0` or empty, unless chance wants it otherwise.
-pub fn seldom<T: Default + Clone + std::fmt::Debug + 'static>(chance: f64, some: Gen<T>) -> Gen<T> {
+/// Generates a value from `some` with probability `chance`, and otherwise the default value (0 or
+/// empty).
+pub fn or_default<T: Default + Clone + std::fmt::Debug + 'static>(chance: f64, some: Gen<T>) -> Gen<T> {
     prop::option::weighted(chance, some).prop_map(Option::unwrap_or_default).boxed()
 }
 
@@ -92,7 +96,8 @@ pub fn key() -> Gen<Bytes> {
     .boxed()
 }
 
-/// A key and the end of its range: one key, from the key on, a prefix, all, nothing.
+/// Generates a key and a range end. The range may be a single key, open-ended, a prefix, all keys
+/// or empty.
 pub fn range() -> Gen<(Bytes, Bytes)> {
     let end = prop_oneof![
         6 => Just(Bytes::new()),
@@ -107,12 +112,12 @@ pub fn value() -> Gen<Bytes> {
     bytes(&[b"", b"x", b"y", b"10", b"9", b"\xff\0"])
 }
 
-/// Ids of leases: a few that exist now and then, one that never does.
+/// Generates a lease ID: usually one of three common IDs, and occasionally an unusual ID.
 pub fn lease_id() -> Gen<i64> {
     prop_oneof![8 => select(vec![1_i64, 2, 3]), 1 => select(vec![-5, 77, i64::MAX])].boxed()
 }
 
-/// A revision to read at or compact to.
+/// Generates a revision to read at or compact to.
 pub fn revision() -> Gen<i64> {
     prop_oneof![
         8 => (-8..=0_i64).prop_map(|d| NOW + d),

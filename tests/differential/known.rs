@@ -1,18 +1,18 @@
-//! Where Quorate and etcd 3.5 answer differently on purpose, and why. At most fifteen, each as
-//! narrow as it can be said.
+//! The intended differences between the responses of Quorate and etcd 3.5, with their reasons. The
+//! list is limited to fifteen entries, and each entry matches as narrowly as possible.
 
 use crate::call::{Answer, Reply};
 use quorate::api::proto::authpb;
 use tonic::Code;
 
-/// One difference that is argued for.
+/// One intended difference.
 struct Known {
-    /// What the RPC's path contains.
+    /// A substring of the RPC's path.
     rpc: &'static str,
     what: &'static str,
     why: &'static str,
-    /// Whether these two answers are that difference.
-    is_it: fn(&Answer, &Answer) -> bool,
+    /// Returns whether etcd's and Quorate's responses, in that order, show this difference.
+    matches_difference: fn(&Answer, &Answer) -> bool,
 }
 
 const KNOWN: &[Known] = &[
@@ -20,13 +20,13 @@ const KNOWN: &[Known] = &[
         rpc: "KV/",
         what: "a sort order outside the enum",
         why: "3.6 refuses it; 3.5 takes it for no order",
-        is_it: |_, ours| is_refused(ours, Code::InvalidArgument, "etcdserver: invalid sort option"),
+        matches_difference: |_, ours| is_refused(ours, Code::InvalidArgument, "etcdserver: invalid sort option"),
     },
     Known {
         rpc: "KV/Txn",
         what: "which of two faults on the taken path is told",
         why: "3.5 checks all puts before all ranges, 3.6 each operation in its turn",
-        is_it: |etcd, ours| {
+        matches_difference: |etcd, ours| {
             let put = is_refused(etcd, Code::InvalidArgument, "etcdserver: key not found")
                 || is_refused(etcd, Code::NotFound, "etcdserver: requested lease not found");
             put && matches!(ours, Answer::Refused(Code::OutOfRange, text)
@@ -38,17 +38,17 @@ const KNOWN: &[Known] = &[
         what: "whether a bad token or a fault of the request is told",
         why: "etcd looks at most requests before it asks who sends them; ours tells a stranger \
               nothing but that",
-        is_it: |etcd, ours| {
-            let stranger =
+        matches_difference: |etcd, ours| {
+            let is_bad_token =
                 is_refused(ours, Code::Unauthenticated, "etcdserver: invalid auth token");
-            stranger && matches!(etcd, Answer::Refused(code, _) if *code != Code::Unauthenticated)
+            is_bad_token && matches!(etcd, Answer::Refused(code, _) if *code != Code::Unauthenticated)
         },
     },
     Known {
         rpc: "Cluster/MemberList",
         what: "peer URLs, in a further keyspace",
         why: "how members reach each other is none of its clients' business",
-        is_it: |etcd, ours| match (etcd, ours) {
+        matches_difference: |etcd, ours| match (etcd, ours) {
             (Answer::Reply(Reply::MemberList(etcd)), Answer::Reply(Reply::MemberList(ours))) => {
                 let mut without = etcd.clone();
                 without.members.iter_mut().for_each(|member| member.peer_ur_ls.clear());
@@ -61,7 +61,7 @@ const KNOWN: &[Known] = &[
         rpc: "Maintenance/Alarm",
         what: "an alarm of a kind that nobody knows",
         why: "3.5 and 3.6 find none of it, and end themselves when it is activated; ours refuses it",
-        is_it: |etcd, ours| {
+        matches_difference: |etcd, ours| {
             let none = matches!(etcd, Answer::Reply(Reply::Alarm(a)) if a.alarms.is_empty());
             (none || is_refused(etcd, Code::PermissionDenied, "etcdserver: permission denied"))
                 && is_refused(ours, Code::InvalidArgument, "quorate: unknown alarm or alarm action")
@@ -71,7 +71,7 @@ const KNOWN: &[Known] = &[
         rpc: "Maintenance/HashKV",
         what: "hash_revision",
         why: "a field of 3.6",
-        is_it: |etcd, ours| match (etcd, ours) {
+        matches_difference: |etcd, ours| match (etcd, ours) {
             (Answer::Reply(Reply::HashKv(etcd)), Answer::Reply(Reply::HashKv(ours))) => {
                 let mut as_35 = *ours;
                 as_35.hash_revision = 0;
@@ -85,7 +85,7 @@ const KNOWN: &[Known] = &[
         what: "the hash of a revision that was compacted at",
         why: "etcd remembers the last ten in memory, as they were before the removal, and forgets \
               them at a restart; ours is always the one that another member would compute",
-        is_it: |etcd, ours| match (etcd, ours) {
+        matches_difference: |etcd, ours| match (etcd, ours) {
             (Answer::Reply(Reply::HashKv(etcd)), Answer::Reply(Reply::HashKv(ours))) => {
                 etcd.header == ours.header && etcd.compact_revision < ours.compact_revision
             }
@@ -101,7 +101,7 @@ const KNOWN: &[Known] = &[
         rpc: "Maintenance/Status",
         what: "version, storageVersion, dbSizeQuota, downgradeInfo",
         why: "the version of 3.6, and fields of 3.6",
-        is_it: |etcd, ours| match (etcd, ours) {
+        matches_difference: |etcd, ours| match (etcd, ours) {
             (Answer::Reply(Reply::Status(etcd)), Answer::Reply(Reply::Status(ours))) => {
                 let mut as_35 = ours.clone();
                 as_35.version = etcd.version.clone();
@@ -120,7 +120,7 @@ const KNOWN: &[Known] = &[
         rpc: "Auth/RoleGet",
         what: "what the root role permits",
         why: "3.6 says everything, 3.5 shows what was granted to it, mostly nothing",
-        is_it: |etcd, ours| match (etcd, ours) {
+        matches_difference: |etcd, ours| match (etcd, ours) {
             (Answer::Reply(Reply::RoleGet(_)), Answer::Reply(Reply::RoleGet(ours))) => {
                 let everything = |p: &authpb::Permission| {
                     p.perm_type == 2 && p.key.is_empty() && &p.range_end[..] == b"\0"
@@ -134,7 +134,7 @@ const KNOWN: &[Known] = &[
         rpc: "Maintenance/Downgrade",
         what: "calling off a downgrade that nobody began",
         why: "3.5 refuses it, 3.6 is content",
-        is_it: |etcd, ours| {
+        matches_difference: |etcd, ours| {
             is_refused(etcd, Code::FailedPrecondition, "etcdserver: no inflight downgrade job")
                 && matches!(ours, Answer::Reply(Reply::Downgrade(_)))
         },
@@ -143,7 +143,7 @@ const KNOWN: &[Known] = &[
         rpc: "Maintenance/Status",
         what: "who may ask",
         why: "3.5.28 to 3.5.30 ask for the root role, 3.6.14 for any user",
-        is_it: |etcd, ours| {
+        matches_difference: |etcd, ours| {
             is_refused(etcd, Code::PermissionDenied, "etcdserver: permission denied")
                 && matches!(ours, Answer::Reply(Reply::Status(_)))
         },
@@ -152,7 +152,7 @@ const KNOWN: &[Known] = &[
         rpc: "Maintenance/",
         what: "the code of a refused user, of Hash, HashKV and Defragment",
         why: "3.5 forgets to translate it, 3.6 does not",
-        is_it: |etcd, ours| match (etcd, ours) {
+        matches_difference: |etcd, ours| match (etcd, ours) {
             (Answer::Refused(Code::Unknown, etcd), Answer::Refused(code, ours)) => {
                 *code != Code::Unknown
                     && etcd.strip_prefix("auth: ") == ours.strip_prefix("etcdserver: ")
@@ -162,18 +162,20 @@ const KNOWN: &[Known] = &[
     },
 ];
 
-/// Seen where streams are read, not in an answer, and as much an entry as the others.
+/// An intended difference that is detected on watch streams instead of in a response. It is counted
+/// and reported like the entries of `KNOWN`.
 const ENDED_WATCH: &str = "Watch/Watch: a watch that a compaction has ended (etcd keeps its id, \
                            answers its cancellation, and tells the stream no progress until then; \
                            for ours it is over)";
 
-/// By gRPC, or by the gateway, which puts its HTTP status in front.
+/// Returns whether `answer` is the given error, from gRPC or from the gateway, whose text is
+/// prefixed with the HTTP status.
 fn is_refused(answer: &Answer, code: Code, text: &str) -> bool {
     matches!(answer, Answer::Refused(c, t) if *c == code
         && (t == text || t.starts_with("HTTP ") && t.ends_with(text)))
 }
 
-/// The list, and how often each entry was needed.
+/// Counts how often each intended difference has occurred.
 pub struct Differences {
     matched: Vec<usize>,
     ended_watches: usize,
@@ -185,26 +187,27 @@ impl Differences {
         Differences { matched: vec![0; KNOWN.len()], ended_watches: 0 }
     }
 
-    /// Whether each pair of answers is equal or a known difference.
-    pub fn excuses(&mut self, path: &str, etcd: &[Answer], ours: &[Answer]) -> bool {
+    /// Returns whether each pair of responses is equal or an intended difference, and counts the
+    /// differences.
+    pub fn allows(&mut self, path: &str, etcd: &[Answer], ours: &[Answer]) -> bool {
         etcd.len() == ours.len()
             && etcd.iter().zip(ours).all(|(etcd, ours)| {
                 etcd == ours
                     || KNOWN.iter().zip(&mut self.matched).any(|(known, matched)| {
-                        let is_it = path.contains(known.rpc) && (known.is_it)(etcd, ours);
-                        *matched += usize::from(is_it);
-                        is_it
+                        let matches_difference = path.contains(known.rpc) && (known.matches_difference)(etcd, ours);
+                        *matched += usize::from(matches_difference);
+                        matches_difference
                     })
             })
     }
 
-    /// A watch that a compaction has ended was canceled once more by the client, and etcd has
-    /// answered that.
+    /// Counts an `ENDED_WATCH` difference: the client canceled a watch that a compaction had
+    /// already ended, and etcd responded.
     pub fn ended_watch(&mut self) {
         self.ended_watches += 1;
     }
 
-    /// Each entry with its count; those that never matched.
+    /// Prints each intended difference with its count, and returns the entries that never occurred.
     pub fn report(&self) -> Vec<&'static str> {
         let mut stale = Vec::new();
         for (known, matched) in KNOWN.iter().zip(&self.matched) {

@@ -1,15 +1,19 @@
-//! The differential test: the same generated requests to Quorate and to etcd 3.5, every answer
-//! and every refusal (code and text) compared field by field.
+//! Differential test: sends the same generated requests to Quorate and to etcd 3.5, and compares
+//! every response field by field, and every error by code and text.
 //!
-//! `generate` makes sequences of operations, `play` sends them to both servers in step,
-//! `normalise` evens out what two right answers may differ in (ids, terms, sizes), `known` lists
-//! the differences that are meant. The first sequence to differ is shrunk and printed with both
-//! answers.
+//! `generate` creates sequences of operations, and `play` sends them to both servers in lockstep.
+//! `normalise` masks the fields in which correct responses may differ (IDs, terms, sizes), and
+//! `known` lists the intended differences. The first sequence that differs is shrunk and printed
+//! with both responses.
 //!
-//! An ordinary run plays a few dozen sequences. `QUORATE_DIFFERENTIAL=N` plays N, and from 2,000 on
-//! fails too if a listed difference never showed; `QUORATE_DIFFERENTIAL_SEED` starts at another
-//! seed; `QUORATE_DIFFERENTIAL_ALL=1` goes on after a difference and shrinks none. Each sequence
-//! has its own seed, which is printed when it differs.
+//! By default the test runs a few dozen sequences. Each sequence has its own seed, which is printed
+//! on failure.
+//!
+//! | variable | meaning |
+//! |---|---|
+//! | `QUORATE_DIFFERENTIAL=N` | runs N sequences; with 2,000 or more, also fails if a listed difference never occurs |
+//! | `QUORATE_DIFFERENTIAL_SEED` | sets the first seed |
+//! | `QUORATE_DIFFERENTIAL_ALL=1` | continues after a difference, and does not shrink |
 
 #![allow(
     clippy::disallowed_macros,
@@ -21,7 +25,7 @@
 mod call;
 mod gateway;
 mod generate;
-#[allow(dead_code, reason = "it serves the tests in tests/it as well")]
+#[allow(dead_code, reason = "shared with the tests in tests/it")]
 #[path = "../it/harness.rs"]
 mod harness;
 mod inputs;
@@ -33,9 +37,9 @@ mod shrink;
 mod symbols;
 mod watch;
 
-use generate::{THEMES, Theme, sequence};
+use generate::{SCENARIOS, Scenario, sequence};
 use known::Differences;
-use play::{Op, Player};
+use play::{Op, Runner};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quorate::api::rpcs::{RPCS, find};
@@ -45,11 +49,11 @@ use shrink::Shrinker;
 use std::fmt::Write as _;
 
 const SHORT_SEQUENCES: u64 = 40;
-/// So many sequences meet every listed difference.
+/// Number of sequences after which every listed difference should have occurred.
 const STALE_AFTER: u64 = 2_000;
-/// Operations in a sequence, at most.
+/// Maximum number of operations in a sequence.
 const OPS_MAX: usize = 60;
-/// Sequences that one pair of servers sees before it is replaced by a fresh one.
+/// Number of sequences that run on one pair of servers before the pair is replaced.
 const PER_PAIR: u64 = 15;
 
 fn number(name: &str) -> Option<u64> {
@@ -68,31 +72,33 @@ fn quorate_answers_as_etcd_does() {
         let count = long.unwrap_or(SHORT_SEQUENCES);
         let mut known = Differences::new();
         let mut pair = Pair::start(&etcd, first / PER_PAIR).await;
-        // Sequences that this pair has seen, and whether it can be reset for another.
-        let (mut seen, mut is_spent) = (0, false);
-        let (mut ops_played, mut differing, mut deaths) = (0, 0, 0);
+        // `seen` counts the sequences run on this pair. `needs_restart` is set when the pair cannot be
+        // reset for another sequence.
+        let (mut seen, mut needs_restart) = (0, false);
+        let (mut ops_run, mut differing, mut etcd_crashes) = (0, 0, 0);
         for seed in first..first + count {
-            if seen == PER_PAIR || is_spent {
+            if seen == PER_PAIR || needs_restart {
                 pair = Pair::start(&etcd, seed / PER_PAIR).await;
                 seen = 0;
             }
             let mut ops = generated(seed);
-            // Members and downgrades are the cluster's, which many keyspaces share.
+            // Membership and downgrade RPCs affect the whole cluster, so skip them in a named
+            // keyspace.
             let is_of_cluster = |op: &Op| find(op.path()).is_some_and(|rpc| RPCS[rpc].of_cluster);
-            ops.retain(|op| !pair.is_inner || !is_of_cluster(op));
-            let mut player = Player::new(&pair, &mut known);
+            ops.retain(|op| !pair.is_named_keyspace || !is_of_cluster(op));
+            let mut runner = Runner::new(&pair, &mut known);
             if seen > 0
-                && let Some(difference) = player.play(&play::reset()).await
+                && let Some(difference) = runner.run(&play::reset()).await
             {
                 panic!("after seed {}, resetting: {difference:#?}", seed - 1);
             }
-            let difference = player.play(&ops).await;
-            ops_played += player.ops;
+            let difference = runner.run(&ops).await;
+            ops_run += runner.ops;
             seen += 1;
-            is_spent = difference.is_some() || theme(seed).leaves_traces();
+            needs_restart = difference.is_some() || scenario(seed).leaves_state();
             let Some(difference) = difference else { continue };
-            if pair.has_etcd_died() {
-                deaths += 1;
+            if pair.has_etcd_crashed() {
+                etcd_crashes += 1;
                 continue;
             }
             if all {
@@ -101,14 +107,14 @@ fn quorate_answers_as_etcd_does() {
                 continue;
             }
             let shrunk = Shrinker::new(&etcd, seed / PER_PAIR).shrink(ops.clone()).await;
-            let again = shrunk.is_some();
+            let is_reproducible = shrunk.is_some();
             let (ops, difference) = shrunk.unwrap_or((ops, difference));
-            panic!("{}", script(seed, again, &ops, &difference));
+            panic!("{}", failure_report(seed, is_reproducible, &ops, &difference));
         }
-        println!("{count} sequences, {ops_played} operations; differences that are meant:");
+        println!("{count} sequences, {ops_run} operations; differences that are meant:");
         let stale = known.report();
-        println!("etcd died {deaths} times of ranges that it could not make sense of");
-        assert!(deaths <= 1 + count / 100, "too often for what it is taken for");
+        println!("etcd died {etcd_crashes} times of ranges that it could not make sense of");
+        assert!(etcd_crashes <= 1 + count / 100, "too often for what it is taken for");
         assert_eq!(differing, 0, "of {count} sequences differ");
         assert!(
             long.is_none_or(|count| count < STALE_AFTER) || stale.is_empty(),
@@ -117,29 +123,29 @@ fn quorate_answers_as_etcd_does() {
     });
 }
 
-fn theme(seed: u64) -> Theme {
-    THEMES[(seed % THEMES.len() as u64) as usize]
+fn scenario(seed: u64) -> Scenario {
+    SCENARIOS[(seed % SCENARIOS.len() as u64) as usize]
 }
 
-/// The sequence of one seed.
+/// Generates the sequence of operations for `seed`.
 fn generated(seed: u64) -> Vec<Op> {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let tree =
-        sequence(theme(seed), OPS_MAX).new_tree(&mut runner).expect("the generator never rejects");
+        sequence(scenario(seed), OPS_MAX).new_tree(&mut runner).expect("the generator never rejects");
     tree.current()
 }
 
-/// What a reader needs to see the difference again.
-fn script(seed: u64, again: bool, ops: &[Op], difference: &play::Difference) -> String {
+/// Formats a failure report with the seed and operations needed to reproduce the difference.
+fn failure_report(seed: u64, is_reproducible: bool, ops: &[Op], difference: &play::Difference) -> String {
     let mut text = format!("seed {seed}: etcd and Quorate differ\n");
-    if !again {
+    if !is_reproducible {
         text.push_str("(fresh servers agree on it: it depends on an earlier sequence)\n");
     }
     for (at, op) in ops.iter().enumerate().take(difference.at + 1) {
-        // Without the tail of a value that is megabytes long.
+        // Truncate the line, because a value can be megabytes long.
         let _ = writeln!(text, "{at:>3}. {} {:.2000}", op.path(), format!("{op:?}"));
     }
     let _ = writeln!(text, "{difference}");

@@ -1,14 +1,16 @@
-//! What two right answers may differ in, made equal: ids, terms, sizes, versions, clocks.
+//! Masks the fields in which two correct responses may differ: IDs, terms, sizes, versions and
+//! times.
 //!
-//! Each is replaced by a constant only while it is what it has to be (this server's own id, a
-//! number above zero, a time that is left of what was granted); anything else stays as it is and
-//! shows as a difference. Revisions are compared as they are: both stores get the same writes.
+//! A field is replaced by a constant only if its value is valid, such as the server's own ID, a
+//! positive size, or a remaining TTL close to the granted TTL. An invalid value is left unchanged
+//! and shows up as a difference. Revisions are not masked, because both stores receive the same
+//! writes.
 
 use crate::call::{Answer, Reply};
 use crate::servers::Server;
 use quorate::api::proto::etcdserverpb as pb;
 
-/// A lease's clock may have run this much longer in one server than in the other.
+/// Maximum elapsed time of a lease, in seconds, that is masked when remaining TTLs are compared.
 const CLOCK_SECONDS: i64 = 30;
 
 pub fn header(header: &mut pb::ResponseHeader, server: &Server) {
@@ -29,14 +31,15 @@ fn positive(number: &mut i64) {
     }
 }
 
-/// A lease's id that the server chose: positive, and far from the generator's, which are small.
+/// Masks a lease ID that the server chose. Such IDs are positive and far larger than the
+/// generator's IDs.
 fn chosen_id(id: &mut i64) {
     if *id > 1_000 && *id != i64::MAX {
         *id = 1_000;
     }
 }
 
-/// What is left of a lease.
+/// Replaces a lease's remaining TTL with the granted TTL, if it is at most `CLOCK_SECONDS` lower.
 pub fn remaining(left: &mut i64, granted: i64) {
     if *left <= granted && *left > granted - CLOCK_SECONDS {
         *left = granted;
@@ -62,15 +65,17 @@ pub fn answer(answer: Answer, server: &Server) -> Answer {
             for lease in &mut leases.leases {
                 chosen_id(&mut lease.id);
             }
-            // By what is left of each, which members other than the leader do not know.
+            // etcd sorts leases by remaining TTL, which only the leader knows, so the order is not
+            // compared.
             leases.leases.sort_by_key(|lease| lease.id);
         }
         Reply::LeaseTimeToLive(lease) => {
             remaining(&mut lease.ttl, lease.granted_ttl);
-            // In no particular order.
+            // The order of the keys is unspecified.
             lease.keys.sort();
         }
-        // Sixteen letters, and the index of the entry that made it.
+        // A simple token is sixteen random letters, a dot, and the index of the Raft entry that
+        // created it.
         Reply::Authenticate(login) => {
             if let Some((random, index)) = login.token.split_once('.')
                 && random.len() == 16
@@ -80,7 +85,8 @@ pub fn answer(answer: Answer, server: &Server) -> Answer {
                 login.token = "TOKEN".to_string();
             }
         }
-        // etcd keeps those of one key in the order they were granted in, ours by their ends.
+        // etcd lists permissions with the same key in grant order, and Quorate sorts them by range
+        // end.
         Reply::RoleGet(role) => {
             role.perm.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
         }
@@ -90,7 +96,7 @@ pub fn answer(answer: Answer, server: &Server) -> Answer {
             }
         }
         Reply::Status(status) => normalise_status(status, server),
-        // etcd hashes its file, which holds its own layout.
+        // etcd hashes its database file, so the hash depends on its storage layout.
         Reply::Hash(hash) => hash.hash = 0,
         Reply::MemberList(list) => members(&mut list.members, server),
         Reply::MemberAdd(add) => {
@@ -123,7 +129,7 @@ fn members(list: &mut [pb::Member], server: &Server) {
     for member in list.iter_mut() {
         one_member(member, server);
     }
-    // Ordered by ids, which are no longer told apart.
+    // The servers sort members by their real IDs, which differ, so sort again after masking.
     list.sort_by(|a, b| (a.id, &a.peer_ur_ls).cmp(&(b.id, &b.peer_ur_ls)));
 }
 

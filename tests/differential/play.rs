@@ -1,6 +1,6 @@
-//! Plays a sequence on both servers in step, and stops at the first answer that differs.
+//! Runs a sequence on both servers in lockstep, and stops at the first response that differs.
 
-use crate::call::{Answer, Call, Plain, Reply, send};
+use crate::call::{Answer, Call, RawCodec, Reply, send};
 use crate::gateway;
 use crate::known::Differences;
 use crate::normalise;
@@ -20,27 +20,28 @@ use tonic::metadata::MetadataMap;
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
     Call(Call),
-    /// The same by the JSON gateway.
+    /// A call sent through the JSON gateway.
     Json(Call),
-    /// A lease that would expire before the sequence ends, or whose id the server chooses:
-    /// granted and revoked at once.
+    /// Grants a lease and revokes it immediately. Used for a lease that would expire during the
+    /// sequence, or whose ID the server chooses.
     ShortLease(pb::LeaseGrantRequest),
-    /// These ids over one stream, each answered before the next is asked.
+    /// Sends a keep-alive for each lease ID on one stream, and waits for each response before
+    /// sending the next request.
     KeepAlive(Vec<i64>),
     /// One request on one of the sequence's watch streams.
     Watch {
         stream: usize,
-        ask: Ask,
+        ask: WatchRequest,
     },
-    /// A token for this user, kept for `As`.
+    /// Authenticates as `user`, and stores the token for `As`.
     Login {
         user: &'static str,
         password: &'static str,
     },
-    /// With the token that this user got last. Nobody has none; a user without a login brings one
-    /// that never was.
+    /// Runs the operation with the user's most recent token. `NOBODY` sends no token, and a user
+    /// who has not authenticated sends an invalid token.
     As(&'static str, Box<Op>),
-    /// What happens while an alarm is on.
+    /// Activates an alarm, runs `ops`, and deactivates the alarm.
     Alarmed {
         alarm: i32,
         member_id: u64,
@@ -48,9 +49,9 @@ pub enum Op {
     },
 }
 
-/// What can be asked on a watch stream.
+/// A request on a watch stream.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Ask {
+pub enum WatchRequest {
     Create(pb::WatchCreateRequest),
     Cancel(i64),
     Progress,
@@ -59,7 +60,7 @@ pub enum Ask {
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 impl Op {
-    /// The RPC's path.
+    /// Returns the gRPC path of the operation.
     pub fn path(&self) -> &'static str {
         match self {
             Op::Call(call) | Op::Json(call) => call.path(),
@@ -73,12 +74,12 @@ impl Op {
     }
 }
 
-/// One request that was answered differently.
+/// A request to which the two servers responded differently.
 #[derive(Debug)]
 pub struct Difference {
-    /// Where in the sequence.
+    /// Index of the operation in the sequence.
     pub at: usize,
-    /// As it was sent, revisions filled in.
+    /// The request as it was sent, with symbolic revisions resolved.
     pub request: String,
     pub etcd: String,
     pub ours: String,
@@ -91,34 +92,34 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// What both have answered so far.
-pub struct Player<'a> {
+/// Runs operations on both servers, and tracks the state that later operations refer to.
+pub struct Runner<'a> {
     pair: &'a Pair,
     known: &'a mut Differences,
     revisions: Revisions,
-    /// By number, and by who opened them.
+    /// The open watch streams, by stream number and user.
     streams: BTreeMap<(usize, &'static str), StreamPair>,
-    who: &'static str,
-    /// etcd's token and ours, by user.
+    current_user: &'static str,
+    /// etcd's and Quorate's auth token for each user.
     tokens: BTreeMap<&'static str, [String; 2]>,
-    /// The learner that was added last, to etcd and to Quorate.
+    /// ID of the most recently added learner, in etcd and in Quorate.
     learners: [Option<u64>; 2],
-    /// What the last campaign won.
+    /// The leader key returned by the last successful campaign.
     leader: Option<election::LeaderKey>,
     pub ops: usize,
 }
 
-/// Whose requests carry no token.
+/// The user name for requests that carry no token.
 pub const NOBODY: &str = "";
 
-impl<'a> Player<'a> {
-    pub fn new(pair: &'a Pair, known: &'a mut Differences) -> Player<'a> {
-        Player {
+impl<'a> Runner<'a> {
+    pub fn new(pair: &'a Pair, known: &'a mut Differences) -> Runner<'a> {
+        Runner {
             pair,
             known,
             revisions: Revisions { now: 1, compacted: 0 },
             streams: BTreeMap::new(),
-            who: NOBODY,
+            current_user: NOBODY,
             tokens: BTreeMap::new(),
             learners: [None; 2],
             leader: None,
@@ -126,7 +127,7 @@ impl<'a> Player<'a> {
         }
     }
 
-    pub async fn play(&mut self, ops: &[Op]) -> Option<Difference> {
+    pub async fn run(&mut self, ops: &[Op]) -> Option<Difference> {
         for (at, op) in ops.iter().enumerate() {
             self.ops += 1;
             if let Err(difference) = self.step(at, op.clone()).await {
@@ -164,10 +165,10 @@ impl<'a> Player<'a> {
                 Ok(())
             }
             Op::Login { user, password } => self.login(at, user, password).await,
-            Op::As(who, op) => {
-                let before = std::mem::replace(&mut self.who, who);
+            Op::As(current_user, op) => {
+                let before = std::mem::replace(&mut self.current_user, current_user);
                 let done = Box::pin(self.step(at, *op)).await;
-                self.who = before;
+                self.current_user = before;
                 done
             }
             Op::Watch { stream, ask } => self.watch(at, stream, ask).await,
@@ -189,30 +190,30 @@ impl<'a> Player<'a> {
         }
     }
 
-    async fn watch(&mut self, at: usize, stream: usize, ask: Ask) -> Result<(), Difference> {
+    async fn watch(&mut self, at: usize, stream: usize, ask: WatchRequest) -> Result<(), Difference> {
         let Revisions { now, compacted } = self.revisions;
         let request = format!("{ask:?}");
         let credentials = self.credentials();
         let pair = self
             .streams
-            .entry((stream, self.who))
+            .entry((stream, self.current_user))
             .or_insert_with(|| StreamPair::open(&self.pair.etcd, &self.pair.ours, credentials));
         match ask {
-            Ask::Create(mut create) => {
+            WatchRequest::Create(mut create) => {
                 self.revisions.resolve(&mut create.start_revision);
                 if pair.create(create, now, compacted).await {
                     self.known.ended_watch();
                 }
                 Ok(())
             }
-            Ask::Cancel(id) => {
+            WatchRequest::Cancel(id) => {
                 pair.cancel(id, now).await;
                 self.compare_streams(at).await
             }
-            Ask::Progress => {
+            WatchRequest::Progress => {
                 let (etcd, ours) = pair.progress(now).await;
-                let told = |revision| vec![Answer::Told(format!("progress {revision:?}"))];
-                self.compare(at, WATCH, request, told(etcd), told(ours))
+                let as_answers = |revision| vec![Answer::Told(format!("progress {revision:?}"))];
+                self.compare(at, WATCH, request, as_answers(etcd), as_answers(ours))
             }
         }
     }
@@ -251,13 +252,13 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// What names the caller to etcd, and to Quorate.
+    /// Returns the request metadata with the current user's token, for etcd and for Quorate.
     fn credentials(&self) -> [MetadataMap; 2] {
         let none = [const { String::new() }; 2];
-        let mut tokens = self.tokens.get(self.who).cloned().unwrap_or(none);
+        let mut tokens = self.tokens.get(self.current_user).cloned().unwrap_or(none);
         tokens.each_mut().map(|token| {
             let mut metadata = MetadataMap::new();
-            if self.who != NOBODY {
+            if self.current_user != NOBODY {
                 let token = if token.is_empty() { "never.was" } else { token };
                 metadata.insert("token", token.parse().expect("tokens are ASCII"));
             }
@@ -283,7 +284,8 @@ impl<'a> Player<'a> {
     async fn call(&mut self, at: usize, mut call: Call) -> Result<(Answer, Answer), Difference> {
         self.revisions.resolve_call(&mut call);
         if matches!(call, Call::Compact(_)) {
-            // Before it takes away what watchers have still to be told.
+            // Let the watchers catch up first, because the compaction could remove events that they
+            // have not received yet.
             self.compare_streams(at).await?;
         }
         match &mut call {
@@ -303,14 +305,15 @@ impl<'a> Player<'a> {
         Ok(answers)
     }
 
-    /// A leader without a name stands for the last one to win.
+    /// Replaces a leader key that has an empty name with the key of the last election winner.
     fn fill_in(&self, leader: &mut Option<election::LeaderKey>) {
         if leader.as_ref().is_some_and(|leader| leader.name.is_empty()) {
             leader.clone_from(&self.leader);
         }
     }
 
-    /// Both answers as they came.
+    /// Sends one call to each server and compares the normalised responses. Returns the original
+    /// responses.
     async fn both(
         &mut self,
         at: usize,
@@ -320,13 +323,13 @@ impl<'a> Player<'a> {
         let pair = self.pair;
         let [with_etcd, with_ours] = self.credentials();
         if matches!(etcd, Call::MemberAdd(_)) {
-            far_from_the_next_second().await;
+            avoid_second_boundary().await;
         }
         let (from_etcd, from_ours) = tokio::join!(
             send_to_etcd(&pair.etcd, &etcd, with_etcd),
             send(&pair.ours.channel, &ours, with_ours)
         );
-        self.note(&etcd, &from_etcd);
+        self.track_response(&etcd, &from_etcd);
         let path = etcd.path();
         self.compare(
             at,
@@ -338,7 +341,7 @@ impl<'a> Player<'a> {
         Ok((from_etcd, from_ours))
     }
 
-    fn note(&mut self, call: &Call, answer: &Answer) {
+    fn track_response(&mut self, call: &Call, answer: &Answer) {
         let Answer::Reply(reply) = answer else { return };
         if let Some(header) = reply.clone().header_mut()
             && header.revision > 0
@@ -361,7 +364,7 @@ impl<'a> Player<'a> {
         etcd: Vec<Answer>,
         ours: Vec<Answer>,
     ) -> Result<(), Difference> {
-        if etcd == ours || self.known.excuses(path, &etcd, &ours) {
+        if etcd == ours || self.known.allows(path, &etcd, &ours) {
             return Ok(());
         }
         Err(Difference { at, request, etcd: format!("{etcd:?}"), ours: format!("{ours:?}") })
@@ -375,7 +378,7 @@ fn granted(answer: &Answer) -> Option<i64> {
     }
 }
 
-/// The request in one line; large values by their size.
+/// Formats a request on one line. A large put value is replaced by its size.
 fn readable(call: &Call) -> String {
     match call {
         Call::Put(put) if put.value.len() > 100 => {
@@ -386,9 +389,10 @@ fn readable(call: &Call) -> String {
     }
 }
 
-/// A new member's id has the second of its making in it: whether one is the same as before, or as one
-/// that was removed, must not depend on which of the two servers was asked first.
-async fn far_from_the_next_second() {
+/// Sleeps past the next second boundary if it is less than 100 ms away. A new member's ID is
+/// derived from the current second, so both servers must see the same second to agree on whether
+/// the ID collides with an existing or removed member.
+async fn avoid_second_boundary() {
     const ENOUGH: Duration = Duration::from_millis(100);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970");
     let left = Duration::from_secs(1) - Duration::from_nanos(now.subsec_nanos().into());
@@ -397,8 +401,9 @@ async fn far_from_the_next_second() {
     }
 }
 
-/// etcd's raft drops a change of the membership that comes before the one ahead of it is wholly done,
-/// and the server then waits for it without end: nothing has happened, so it is asked again.
+/// Sends a call to etcd, and retries a membership change once after a timeout. etcd's Raft drops a
+/// configuration change while the previous change is still pending, and the server then waits
+/// forever. The dropped change had no effect, so the retry is safe.
 async fn send_to_etcd(etcd: &Server, call: &Call, metadata: MetadataMap) -> Answer {
     let answer = send(&etcd.channel, call, metadata.clone()).await;
     let is_lost = matches!(&answer, Answer::Refused(tonic::Code::Cancelled, text) if text == "Timeout expired");
@@ -416,12 +421,13 @@ async fn keep_alive(server: &Server, ids: &[i64], metadata: MetadataMap) -> Vec<
     }
     let (sender, requests) = tokio::sync::mpsc::unbounded_channel::<Bytes>();
     let path = "/etcdserverpb.Lease/LeaseKeepAlive".parse().expect("a path");
-    // etcd sends its headers with the first answer.
+    // Send the first request before awaiting the stream, because etcd sends its headers only with
+    // the first response.
     let ask = |id: i64| sender.send(pb::LeaseKeepAliveRequest { id }.encode_to_vec().into());
     ask(ids[0]).expect("the stream is open");
     let mut request = tonic::Request::new(UnboundedReceiverStream::new(requests));
     *request.metadata_mut() = metadata;
-    let opened = grpc.streaming(request, path, Plain).await;
+    let opened = grpc.streaming(request, path, RawCodec).await;
     let mut stream = match opened {
         Ok(stream) => stream.into_inner(),
         Err(status) => return vec![Answer::Refused(status.code(), status.message().to_string())],
@@ -451,8 +457,8 @@ async fn keep_alive(server: &Server, ids: &[i64], metadata: MetadataMap) -> Vec<
     answers
 }
 
-/// Back to an empty store with nothing in force, so that the next sequence starts from the same
-/// state on both, and from no other sequence's.
+/// Returns the operations that revoke all leases, delete all keys and compact, so that the next
+/// sequence starts from an empty store on both servers.
 pub fn reset() -> Vec<Op> {
     let all = || Bytes::from_static(b"\0");
     let mut ops = Vec::new();

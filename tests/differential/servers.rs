@@ -1,4 +1,5 @@
-//! The two servers: one Quorate and one etcd, alone in their clusters, as fresh as the caller asks.
+//! Starts the two servers under comparison: a single-member Quorate cluster and a single-member
+//! etcd cluster.
 
 use crate::call::{Answer, Call, Reply, send};
 use crate::harness::{Cluster, channel};
@@ -11,11 +12,12 @@ use tonic::transport::Channel;
 
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// Comparing a password takes its time by default, on purpose.
+/// Flags for the minimum bcrypt cost, because the default cost makes password checks slow.
 const CHEAP_PASSWORDS: &[&str] = &["--bcrypt-cost", "4"];
 
-/// etcd's binary: `QUORATE_ETCD`, or where `benches/get-etcd.sh` puts it by default, or on the
-/// path. Only 3.5 is the server whose differences are listed.
+/// Returns the first etcd 3.5 binary among `QUORATE_ETCD`, the default location of
+/// `benches/get-etcd.sh`, and `PATH`. Other releases are skipped, because the intended differences
+/// are listed for 3.5 only.
 pub fn etcd_binary() -> PathBuf {
     let named = std::env::var_os("QUORATE_ETCD").map(PathBuf::from);
     named
@@ -30,14 +32,14 @@ fn is_35(path: &Path) -> bool {
     String::from_utf8_lossy(&output.stdout).starts_with("etcd Version: 3.5.")
 }
 
-/// A server, and what has to be known of it to compare its answers with the other's.
+/// A connection to a server, with the IDs and URLs needed to normalise its responses.
 pub struct Server {
     pub channel: Channel,
-    /// Of clients, `host:port`.
+    /// The client address, as `host:port`.
     pub address: String,
     pub cluster_id: u64,
     pub member_id: u64,
-    /// Its own addresses, as its member list gives them.
+    /// The server's own peer and client URLs, as reported by its member list.
     pub urls: Vec<String>,
 }
 
@@ -45,7 +47,7 @@ impl Server {
     async fn new(name: &'static str, address: &str) -> Server {
         let channel = channel(address);
         let begun = Instant::now();
-        // A member that serves may still be about to publish its addresses.
+        // A member may serve requests before it has published its client URLs, so poll for them.
         let (header, member) = loop {
             let list = Call::MemberList(pb::MemberListRequest::default());
             let list = send(&channel, &list, MetadataMap::new()).await;
@@ -65,33 +67,33 @@ impl Server {
     }
 }
 
-/// Both, and their processes.
+/// The two servers and their processes.
 pub struct Pair {
     pub ours: Server,
     pub etcd: Server,
-    /// Whether ours is in a keyspace that is not the default one.
-    pub is_inner: bool,
-    /// etcd's process.
-    other: Cluster,
+    /// Whether the requests to Quorate go to a named keyspace.
+    pub is_named_keyspace: bool,
+    /// The etcd process.
+    etcd_cluster: Cluster,
     _cluster: Cluster,
 }
 
 impl Pair {
-    /// Whether etcd has ended over a range after a txn in which a key changed twice, as 3.5 does
-    /// once that revision is compacted.
-    pub fn has_etcd_died(&mut self) -> bool {
-        let etcd = &mut self.other.members[0];
-        // What it was asked fails a moment before it is gone.
+    /// Returns whether etcd has crashed from a known bug in 3.5: after a txn changes a key twice
+    /// and that revision is compacted, a range request kills the server.
+    pub fn has_etcd_crashed(&mut self) -> bool {
+        let etcd = &mut self.etcd_cluster.members[0];
+        // The request fails shortly before the process exits, so wait for the exit.
         etcd.ends_within(Duration::from_secs(1)).is_some()
             && etcd.log_text().contains("range failed to find revision pair")
     }
 
-    /// Every other pair compares a keyspace that is not the default one.
+    /// Starts both servers. If `number` is odd, the requests to Quorate go to a named keyspace.
     pub async fn start(etcd: &Path, number: u64) -> Pair {
         let flags = [CHEAP_PASSWORDS, &["--unsafe-no-fsync", "--log-level", "error"]].concat();
-        let mut other = Cluster::prepare("differential-etcd", 1, &flags);
-        other.members[0].binary = etcd.to_path_buf();
-        other.members[0].start();
+        let mut etcd_cluster = Cluster::prepare("differential-etcd", 1, &flags);
+        etcd_cluster.members[0].binary = etcd.to_path_buf();
+        etcd_cluster.members[0].start();
         let (cluster, address) = match number % 2 {
             0 => {
                 let cluster = Cluster::start("differential", 1, CHEAP_PASSWORDS);
@@ -100,12 +102,12 @@ impl Pair {
             }
             _ => Cluster::with_keyspace("differential-inner", CHEAP_PASSWORDS),
         };
-        other.wait_ready();
+        etcd_cluster.wait_ready();
         Pair {
             ours: Server::new("quorate", &address).await,
-            etcd: Server::new("etcd", &other.members[0].client()).await,
-            is_inner: number % 2 == 1,
-            other,
+            etcd: Server::new("etcd", &etcd_cluster.members[0].client()).await,
+            is_named_keyspace: number % 2 == 1,
+            etcd_cluster,
             _cluster: cluster,
         }
     }

@@ -1,33 +1,36 @@
-//! From a sequence that differs to a short one that still does: operations are taken out, then
-//! fields of the requests. Every attempt starts on fresh servers.
+//! Shrinks a failing sequence to a short sequence that still fails, by removing first operations
+//! and then request fields. Every attempt runs on fresh servers.
 
 use crate::known::Differences;
-use crate::play::{Difference, Op, Player};
+use crate::play::{Difference, Op, Runner};
 use crate::servers::Pair;
 use std::path::Path;
 
-/// Attempts cost a start of both servers each.
+/// Maximum number of shrink attempts. Each attempt starts both servers.
 const ATTEMPTS_MAX: usize = 150;
 
 pub struct Shrinker<'a> {
     number: u64,
     pub etcd: &'a Path,
     attempts: usize,
-    /// The RPC that differs.
+    /// Path of the RPC whose responses differ.
     path: Option<&'static str>,
 }
 
 impl<'a> Shrinker<'a> {
-    /// `number` is of the pair that differed.
+    /// Creates a shrinker. `number` is the `Pair::start` argument of the pair on which the sequence
+    /// failed.
     pub fn new(etcd: &'a Path, number: u64) -> Shrinker<'a> {
         Shrinker { etcd, number, attempts: 0, path: None }
     }
 
-    /// The shortest that was found, and how it differs; `None` if fresh servers agree on `ops`.
+    /// Returns the shortest failing sequence found and its difference, or `None` if `ops` passes on
+    /// fresh servers.
     pub async fn shrink(&mut self, mut ops: Vec<Op>) -> Option<(Vec<Op>, Difference)> {
         let mut found = self.attempt(&ops).await?;
         ops.truncate(found.at + 1);
-        // What differs is the last operation: everything before it may go.
+        // The last operation is the failing one, so try to remove chunks of the operations before
+        // it.
         let mut chunk = ops.len() / 2;
         while chunk > 0 {
             let mut end = ops.len() - 1;
@@ -69,14 +72,15 @@ impl<'a> Shrinker<'a> {
             return None;
         }
         let pair = Pair::start(self.etcd, self.number).await;
-        let found = Player::new(&pair, &mut Differences::new()).play(ops).await?;
-        // Another RPC's difference is another story.
+        let found = Runner::new(&pair, &mut Differences::new()).run(ops).await?;
+        // A difference in another RPC is a different failure, so it does not count.
         let path = ops[found.at].path();
         (*self.path.get_or_insert(path) == path).then_some(found)
     }
 }
 
-/// The same operation with one field less, at any depth of its message.
+/// Returns the variants of `op` that omit one field, at any depth of the message, or one nested
+/// operation.
 fn simpler(op: &Op) -> Vec<Op> {
     let call = match op {
         Op::Call(call) => call,
@@ -110,14 +114,14 @@ fn simpler(op: &Op) -> Vec<Op> {
     }
     without_a_field(&bytes)
         .into_iter()
-        .filter_map(|bytes| call.with(&bytes))
+        .filter_map(|bytes| call.with_request(&bytes))
         .filter(|simpler| simpler != call)
         .map(Op::Call)
         .collect()
 }
 
-/// Every message that `bytes` becomes when one field is left out. A field of bytes that reads as a
-/// message is treated as one too.
+/// Returns every variant of the protobuf message `bytes` that omits one field. Recurses into each
+/// length-delimited field that parses as a message.
 fn without_a_field(bytes: &[u8]) -> Vec<Vec<u8>> {
     let Some(fields) = fields(bytes) else { return Vec::new() };
     let mut out = Vec::new();

@@ -1,22 +1,24 @@
-//! Revisions that are only known while a sequence plays: "the newest, minus two" is written into
-//! a request as a number near a marker, and replaced just before the request is sent.
+//! Symbolic revisions and member IDs, whose values are known only at run time. For example, the
+//! generator writes "the current revision minus two" as `NOW - 2`, and the marker is resolved just
+//! before the request is sent.
 
 use crate::call::Call;
 use quorate::api::proto::etcdserverpb as pb;
 
-/// The newest revision, as the last answer's header gave it.
+/// Marker for the current revision, taken from the last response header.
 pub const NOW: i64 = 1 << 40;
-/// The revision of the last compaction.
+/// Marker for the revision of the last compaction.
 pub const COMPACTED: i64 = 1 << 41;
-/// How far from its marker a number still counts as near.
+/// A number that is less than this far from a marker is treated as an offset from that marker.
 const NEAR: i64 = 1 << 20;
 
-/// The member's own id.
+/// Marker for the server's own member ID.
 pub const OWN: u64 = 1;
-/// The id of the learner that was added last, or one that nobody has.
+/// Marker for the ID of the most recently added learner. It stays an unknown ID if no learner has
+/// been added.
 pub const LEARNER: u64 = 2;
 
-/// What the markers stand for.
+/// The current values of the markers `NOW` and `COMPACTED`.
 #[derive(Clone, Copy, Debug)]
 pub struct Revisions {
     pub now: i64,
@@ -43,7 +45,7 @@ impl Revisions {
         }
     }
 
-    /// The members that a request names, as one server knows them.
+    /// Replaces the markers `OWN` and `LEARNER` in `call` with one server's member IDs.
     pub fn resolve_members(call: &mut Call, own: u64, learner: Option<u64>) {
         let id = match call {
             Call::MemberRemove(request) => &mut request.id,

@@ -1,15 +1,16 @@
-//! Watch streams on both servers, and what has arrived on them.
+//! Opens watch streams on both servers and compares what the streams deliver.
 //!
-//! How events are packed into messages is a matter of time, so messages become, for each watcher,
-//! one list: created, each event, canceled. What a message may not do shows in the list as well:
-//! split a revision, or name a revision older than its events.
+//! The batching of events into messages depends on timing, so the messages are flattened into one
+//! list per watcher: created, each event, canceled. Protocol violations are added to the list too:
+//! a revision that is split across messages, or a header revision that is older than the message's
+//! events.
 //!
-//! To compare, both must have said everything. A requested progress that names the newest revision
-//! proves that for all watchers of a stream; it is not answered while one of them waits for a
-//! future revision, and then time has to do: etcd looks every 100 ms after watchers that began in
-//! the past.
+//! The lists can be compared only after both servers have sent everything. A progress response with
+//! the current revision proves this for all watchers of a stream. A server sends no progress
+//! response while a watcher waits for a future revision, and in that case the test sleeps instead:
+//! etcd syncs lagging watchers every 100 ms.
 
-use crate::call::Plain;
+use crate::call::RawCodec;
 use crate::normalise;
 use crate::servers::Server;
 use bytes::Bytes;
@@ -24,18 +25,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::metadata::MetadataMap;
 
-/// An answer that has not come by then will not come.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// An unanswered progress request is repeated, as etcd's clients do.
-const PROGRESS_EACH: Duration = Duration::from_millis(25);
-const PROGRESS_MAX: Duration = Duration::from_millis(600);
-/// More than one round of etcd's look at watchers that lag.
+/// Timeout for an expected response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which an unanswered progress request is repeated, as etcd's clients do.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long to wait for lagging watchers. It exceeds one period of etcd's 100 ms sync loop.
 const LAG_MAX: Duration = Duration::from_millis(230);
 const POLL: Duration = Duration::from_micros(200);
 
-/// What one watcher was told.
+/// One notification that a watcher received.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
+pub enum Notification {
     Created {
         revision: i64,
         refused: Option<String>,
@@ -46,11 +47,11 @@ pub enum Told {
         compact_revision: i64,
         reason: String,
     },
-    /// What no server may say.
+    /// A protocol violation, or the unexpected end of the stream.
     Broken(String),
 }
 
-pub type View = BTreeMap<i64, Vec<Told>>;
+pub type View = BTreeMap<i64, Vec<Notification>>;
 
 #[derive(Default)]
 struct Arrived {
@@ -58,7 +59,7 @@ struct Arrived {
     end: Option<String>,
 }
 
-/// One stream to one server.
+/// A watch stream to one server.
 pub struct Stream {
     requests: mpsc::UnboundedSender<Bytes>,
     arrived: Arc<Mutex<Arrived>>,
@@ -83,9 +84,9 @@ impl Stream {
         Stream { requests, arrived, reader }
     }
 
-    pub fn ask(&self, request: RequestUnion) {
+    pub fn send_request(&self, request: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(request) };
-        // A stream that has ended shows in its view.
+        // Ignore a send error, because `view` reports a stream that has ended.
         let _ = self.requests.send(request.encode_to_vec().into());
     }
 
@@ -93,8 +94,9 @@ impl Stream {
         lock(&self.arrived).messages.iter().filter(|message| what(message)).count()
     }
 
-    /// Waits until more than `before` such messages are here.
-    async fn more(
+    /// Waits until more than `before` received messages match `what`. Returns false on timeout or
+    /// if the stream ends.
+    async fn wait_for_more(
         &self,
         before: usize,
         limit: Duration,
@@ -110,11 +112,12 @@ impl Stream {
         true
     }
 
-    /// Asks and waits for the answer: the id of the watcher that began.
+    /// Creates a watcher and waits for the response. Returns the watch ID, or `None` if the watcher
+    /// was not created.
     pub async fn create(&self, create: pb::WatchCreateRequest) -> Option<i64> {
         let before = self.count(|message| message.created);
-        self.ask(RequestUnion::CreateRequest(create));
-        self.more(before, ANSWER_MAX, |message| message.created).await;
+        self.send_request(RequestUnion::CreateRequest(create));
+        self.wait_for_more(before, RESPONSE_TIMEOUT, |message| message.created).await;
         let arrived = lock(&self.arrived);
         let created = arrived.messages.iter().filter(|m| m.created).nth(before)?;
         (!created.canceled).then_some(created.watch_id)
@@ -123,38 +126,40 @@ impl Stream {
     pub async fn cancel(&self, watch_id: i64, is_open: bool) {
         let is_end = |m: &pb::WatchResponse| m.canceled && m.watch_id == watch_id;
         let before = self.count(is_end);
-        self.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+        self.send_request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
         if is_open {
-            self.more(before, ANSWER_MAX, is_end).await;
+            self.wait_for_more(before, RESPONSE_TIMEOUT, is_end).await;
         }
     }
 
-    /// Waits for the end of a watch that starts too early, and cancels it: the id is free then.
-    async fn let_go(&self, watch_id: i64) {
+    /// Waits until the server ends a watch whose start revision is compacted, then cancels the
+    /// watch to free its ID.
+    async fn release_compacted(&self, watch_id: i64) {
         let begun = Instant::now();
-        let is_over = || {
+        let has_ended = || {
             let arrived = lock(&self.arrived);
             let mut newest_first = arrived.messages.iter().rev();
             let last = newest_first.find(|m| m.watch_id == watch_id && (m.created || m.canceled));
             last.is_some_and(|m| m.canceled)
         };
-        while !is_over() && begun.elapsed() < ANSWER_MAX {
+        while !has_ended() && begun.elapsed() < RESPONSE_TIMEOUT {
             tokio::time::sleep(POLL).await;
         }
-        self.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+        self.send_request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
 
-    /// Asks for progress until one names `revision`; the revision of the last answer.
+    /// Requests progress until a response reports at least `revision`. Returns that response's
+    /// revision, or `None` after `limit`.
     pub async fn progress(&self, revision: i64, limit: Duration) -> Option<i64> {
         let begun = Instant::now();
         loop {
             let before = self.count(is_progress);
-            self.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-            let answered = self.more(before, PROGRESS_EACH, is_progress).await;
+            self.send_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+            let answered = self.wait_for_more(before, PROGRESS_INTERVAL, is_progress).await;
             let last = lock(&self.arrived).messages.iter().rev().find(|m| is_progress(m)).cloned();
-            let told = last.and_then(|m| m.header).map(|header| header.revision);
-            if answered && told.is_some_and(|told| told >= revision) {
-                return told;
+            let reported = last.and_then(|m| m.header).map(|header| header.revision);
+            if answered && reported.is_some_and(|reported| reported >= revision) {
+                return reported;
             }
             if begun.elapsed() > limit {
                 return None;
@@ -172,37 +177,38 @@ impl Stream {
             }
             let mut header = message.header.unwrap_or_default();
             normalise::header(&mut header, server);
-            let told = view.entry(message.watch_id).or_default();
+            let notifications = view.entry(message.watch_id).or_default();
             if (header.cluster_id, header.member_id, header.raft_term) != (1, 1, 1) {
-                told.push(Told::Broken(format!("header {header:?}")));
+                notifications.push(Notification::Broken(format!("header {header:?}")));
             }
             if message.created {
                 let refused = message
                     .canceled
                     .then(|| format!("{} at {}", message.cancel_reason, message.compact_revision));
-                told.push(Told::Created { revision: header.revision, refused });
+                notifications.push(Notification::Created { revision: header.revision, refused });
             }
             for event in &message.events {
                 let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
                 if revision > header.revision {
-                    told.push(Told::Broken(format!("{revision} in {header:?}")));
+                    notifications.push(Notification::Broken(format!("{revision} in {header:?}")));
                 }
-                told.push(Told::Event(format!("{event:?}")));
+                notifications.push(Notification::Event(format!("{event:?}")));
             }
             let revision = |event: Option<&mvccpb::Event>| Some(event?.kv.as_ref()?.mod_revision);
             if let Some(first) = revision(message.events.first()) {
                 if last_revision.get(&message.watch_id) == Some(&first) {
-                    told.push(Told::Broken(format!("revision {first} is split")));
+                    notifications.push(Notification::Broken(format!("revision {first} is split")));
                 }
                 let last = revision(message.events.last()).filter(|_| !message.fragment);
                 last_revision.insert(message.watch_id, last.unwrap_or(0));
             }
             if message.canceled && !message.created {
-                if matches!(told.last(), Some(Told::Canceled { compact_revision: 1.., .. })) {
-                    // See `known`: the answer to `let_go`.
+                if matches!(notifications.last(), Some(Notification::Canceled { compact_revision: 1.., .. })) {
+                    // Skip etcd's response to `release_compacted`, which is the intended difference
+                    // `known::ENDED_WATCH`.
                     continue;
                 }
-                told.push(Told::Canceled {
+                notifications.push(Notification::Canceled {
                     revision: header.revision,
                     compact_revision: message.compact_revision,
                     reason: message.cancel_reason.clone(),
@@ -210,18 +216,18 @@ impl Stream {
             }
         }
         if let Some(end) = &arrived.end {
-            view.entry(i64::MIN).or_default().push(Told::Broken(end.clone()));
+            view.entry(i64::MIN).or_default().push(Notification::Broken(end.clone()));
         }
         view
     }
 
-    /// Waits for everything that the server has to say by now.
-    pub async fn settle(&self, now: i64, open: &Open) {
+    /// Waits until the server has sent all events up to revision `now`.
+    pub async fn settle(&self, now: i64, open: &OpenWatchers) {
         if open.starts.is_empty() {
             return;
         }
         if open.starts.values().all(|start| *start <= now) {
-            self.progress(now, PROGRESS_MAX).await;
+            self.progress(now, PROGRESS_TIMEOUT).await;
         } else if let Some(since) = open.lagging_since {
             tokio::time::sleep(LAG_MAX.saturating_sub(since.elapsed())).await;
         }
@@ -249,7 +255,7 @@ async fn read(
     let mut request = tonic::Request::new(UnboundedReceiverStream::new(sent));
     *request.metadata_mut() = metadata;
     let path = "/etcdserverpb.Watch/Watch".parse().expect("a path");
-    let mut messages = match grpc.streaming(request, path, Plain).await {
+    let mut messages = match grpc.streaming(request, path, RawCodec).await {
         Ok(reply) => reply.into_inner(),
         Err(status) => return format!("{:?} {}", status.code(), status.message()),
     };
@@ -265,23 +271,23 @@ async fn read(
     }
 }
 
-/// The watchers of a stream that are open, as the requests have it.
+/// The open watchers of a stream, tracked from the requests that were sent.
 #[derive(Default)]
-pub struct Open {
-    /// Their start revisions by id; 0 for "from now on".
+pub struct OpenWatchers {
+    /// Start revision by watch ID. 0 means the current revision.
     pub starts: BTreeMap<i64, i64>,
-    /// When the last one that began in the past was created.
+    /// When the last watcher with a past start revision was created.
     pub lagging_since: Option<Instant>,
 }
 
-/// Both servers' ends of one stream.
+/// The corresponding watch streams on etcd and on Quorate.
 pub struct StreamPair {
     pub etcd: Stream,
     pub ours: Stream,
-    open: Open,
+    open: OpenWatchers,
 }
 
-/// What both say, if it is not the same.
+/// The notifications received from etcd and from Quorate, in that order.
 pub type Views = (View, View);
 
 impl StreamPair {
@@ -290,11 +296,12 @@ impl StreamPair {
         StreamPair {
             etcd: Stream::open(etcd, with_etcd),
             ours: Stream::open(ours, with_ours),
-            open: Open::default(),
+            open: OpenWatchers::default(),
         }
     }
 
-    /// True when the watch began before the last compaction, and is over.
+    /// Creates a watcher on both servers. Returns true if its start revision was compacted, so that
+    /// the watch has already ended.
     pub async fn create(
         &mut self,
         create: pb::WatchCreateRequest,
@@ -305,7 +312,7 @@ impl StreamPair {
         let (etcd, _) = tokio::join!(self.etcd.create(create.clone()), self.ours.create(create));
         if let Some(id) = etcd {
             if (1..compacted).contains(&start) {
-                tokio::join!(self.etcd.let_go(id), self.ours.let_go(id));
+                tokio::join!(self.etcd.release_compacted(id), self.ours.release_compacted(id));
                 return true;
             }
             self.open.starts.insert(id, start);
@@ -322,10 +329,10 @@ impl StreamPair {
         tokio::join!(self.etcd.cancel(watch_id, is_open), self.ours.cancel(watch_id, is_open));
     }
 
-    /// The revisions of both answers to a progress request.
+    /// Requests progress from both servers, and returns etcd's and Quorate's reported revision.
     pub async fn progress(&mut self, now: i64) -> (Option<i64>, Option<i64>) {
         self.settle(now).await;
-        let limit = PROGRESS_EACH;
+        let limit = PROGRESS_INTERVAL;
         tokio::join!(self.etcd.progress(now, limit), self.ours.progress(now, limit))
     }
 
@@ -333,13 +340,14 @@ impl StreamPair {
         tokio::join!(self.etcd.settle(now, &self.open), self.ours.settle(now, &self.open));
     }
 
-    /// Settles, and gives both views once they are equal or will not become it.
+    /// Waits for outstanding events, and returns both views once they are equal or `RESPONSE_TIMEOUT` has
+    /// passed.
     pub async fn views(&self, etcd: &Server, ours: &Server, now: i64) -> Views {
         self.settle(now).await;
         let begun = Instant::now();
         loop {
             let views = (self.etcd.view(etcd), self.ours.view(ours));
-            if views.0 == views.1 || begun.elapsed() > ANSWER_MAX {
+            if views.0 == views.1 || begun.elapsed() > RESPONSE_TIMEOUT {
                 return views;
             }
             tokio::time::sleep(POLL).await;

@@ -1,9 +1,9 @@
-//! Users, roles and permissions, before and after they count, and every other kind of request in
-//! the name of each user.
+//! Generates operations on users, roles and permissions, before and after auth is enabled, and
+//! sends the other kinds of request as each user.
 
-use super::{Gen, kv, lease, maintenance, range, seldom, watch};
+use super::{Gen, kv, lease, maintenance, range, or_default, watch};
 use crate::call::Call;
-use crate::play::{Ask, NOBODY, Op};
+use crate::play::{WatchRequest, NOBODY, Op};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -11,7 +11,7 @@ use quorate::api::proto::authpb;
 use quorate::api::proto::etcdserverpb as pb;
 
 const PASSWORDS: &[&str] = &["p", "q"];
-/// bcrypt of "p" in four rounds, as clients send it: base64.
+/// The bcrypt hash of "p" at cost 4, in base64 as clients send it.
 const HASHED: &str =
     "JDJhJDA0JDVDdllrUXY1S2xQZ2p1NHp3MEhwMi5TMU4zWEtTTk8zM1ExTW5pU0NxYUpYNGx3ZEIxRTdT";
 
@@ -25,7 +25,8 @@ fn role() -> Gen<&'static str> {
         .boxed()
 }
 
-/// A sequence: in most, users count from early on; in the others only if chance has it so.
+/// Generates an auth sequence. Most sequences enable auth near the start; the rest enable it only
+/// by a random operation.
 pub fn sequence(ops: usize) -> Gen<Vec<Op>> {
     let before = prop::collection::vec(manage(), 0..8);
     let after = prop::collection::vec(op(), ops / 2..=ops);
@@ -40,7 +41,8 @@ pub fn sequence(ops: usize) -> Gen<Vec<Op>> {
         .boxed()
 }
 
-/// Three users, two of them with rights of their own.
+/// Returns the operations that create root and two users with limited permissions, enable auth, and
+/// authenticate all three users.
 fn enable() -> Vec<Op> {
     let mut ops = Vec::new();
     let mut call = |call| ops.push(Op::Call(call));
@@ -90,7 +92,7 @@ fn op() -> Gen<Op> {
         2 => watch::op(),
         1 => maintenance::any_call(),
     ];
-    let as_anybody = (who, keys.prop_map(upright)).prop_map(|(who, op)| Op::As(who, Box::new(op)));
+    let as_anybody = (who, keys.prop_map(with_safe_ranges)).prop_map(|(who, op)| Op::As(who, Box::new(op)));
     let manager = prop_oneof![8 => Just("root"), 1 => select(vec!["u1", NOBODY])];
     let as_manager = (manager, manage()).prop_map(|(who, op)| Op::As(who, Box::new(op)));
     let login =
@@ -98,41 +100,44 @@ fn op() -> Gen<Op> {
     prop_oneof![8 => as_anybody, 3 => as_manager, 2 => login].boxed()
 }
 
-/// Without what etcd judges by accident: a range whose end comes before its key (by the shape of its
-/// tree of permissions), and a watch from a key on (3.5.30 lets it pass for who may read that key
-/// alone, GHSA-xg4h-6gfc-h4m8).
-fn upright(mut op: Op) -> Op {
+/// Rewrites the ranges for which etcd's permission check gives accidental results:
+///
+/// - a range whose end precedes its key, where the result depends on the shape of etcd's permission
+///   tree;
+/// - an open-ended watch, which 3.5.30 allows for a user who may read only the first key
+///   (GHSA-xg4h-6gfc-h4m8).
+fn with_safe_ranges(mut op: Op) -> Op {
     match &mut op {
-        Op::Call(Call::Range(range)) => turn(&mut range.key, &mut range.range_end),
-        Op::Call(Call::DeleteRange(range)) => turn(&mut range.key, &mut range.range_end),
-        Op::Call(Call::Txn(txn)) => upright_txn(txn),
-        Op::Watch { ask: Ask::Create(create), .. } => {
+        Op::Call(Call::Range(range)) => order_range(&mut range.key, &mut range.range_end),
+        Op::Call(Call::DeleteRange(range)) => order_range(&mut range.key, &mut range.range_end),
+        Op::Call(Call::Txn(txn)) => make_txn_ranges_safe(txn),
+        Op::Watch { ask: WatchRequest::Create(create), .. } => {
             if &create.range_end[..] == b"\0" {
                 create.range_end = Bytes::from_static(b"\xff\xff\xff");
             }
-            turn(&mut create.key, &mut create.range_end);
+            order_range(&mut create.key, &mut create.range_end);
         }
         _ => {}
     }
     op
 }
 
-fn upright_txn(txn: &mut pb::TxnRequest) {
+fn make_txn_ranges_safe(txn: &mut pb::TxnRequest) {
     use pb::request_op::Request;
     for compare in &mut txn.compare {
-        turn(&mut compare.key, &mut compare.range_end);
+        order_range(&mut compare.key, &mut compare.range_end);
     }
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
-            Some(Request::RequestRange(range)) => turn(&mut range.key, &mut range.range_end),
-            Some(Request::RequestDeleteRange(range)) => turn(&mut range.key, &mut range.range_end),
-            Some(Request::RequestTxn(nested)) => upright_txn(nested),
+            Some(Request::RequestRange(range)) => order_range(&mut range.key, &mut range.range_end),
+            Some(Request::RequestDeleteRange(range)) => order_range(&mut range.key, &mut range.range_end),
+            Some(Request::RequestTxn(nested)) => make_txn_ranges_safe(nested),
             _ => {}
         }
     }
 }
 
-fn turn(key: &mut Bytes, range_end: &mut Bytes) {
+fn order_range(key: &mut Bytes, range_end: &mut Bytes) {
     if range_end.is_empty() || &range_end[..] == b"\0" {
         return;
     }
@@ -190,7 +195,7 @@ fn manage() -> Gen<Op> {
     let all = prop_oneof![
         Just(Call::AuthEnable(pb::AuthEnableRequest {})),
         Just(Call::AuthStatus(pb::AuthStatusRequest {})),
-        seldom(0.2, Just(1).boxed()).prop_map(|off| match off {
+        or_default(0.2, Just(1).boxed()).prop_map(|off| match off {
             1 => Call::AuthDisable(pb::AuthDisableRequest {}),
             _ => Call::AuthStatus(pb::AuthStatusRequest {}),
         }),
@@ -198,7 +203,8 @@ fn manage() -> Gen<Op> {
     prop_oneof![7 => users, 7 => roles, 1 => all].prop_map(Op::Call).boxed()
 }
 
-/// Of a known kind: etcd keeps an unknown one, which then permits nothing.
+/// Generates a permission of a valid type only, because etcd stores an unknown type, which then
+/// permits nothing.
 fn permission() -> Gen<authpb::Permission> {
     (0..=2, range())
         .prop_map(|(perm_type, (key, range_end))| authpb::Permission { perm_type, key, range_end })

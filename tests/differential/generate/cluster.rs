@@ -1,7 +1,9 @@
-//! Membership of a cluster of one: learners that never start, and everything that is refused. No
-//! voter is added and the member itself is never removed, which would be the end of the sequence.
-//! Nor is a learner updated, which makes a voter of it in etcd (issue 21694), or a member given a
-//! URL that is none, which ends etcd.
+//! Generates membership operations for a single-member cluster: changes to learners that never
+//! start, and requests that must be rejected.
+//!
+//! The generator never adds a voter or removes the only member, because the cluster would stop
+//! serving. It also never updates a learner, which etcd turns into a voter (etcd issue 21694), or
+//! updates a member with an invalid URL, which crashes etcd.
 
 use super::Gen;
 use crate::call::Call;

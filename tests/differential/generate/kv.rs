@@ -1,6 +1,6 @@
-//! Put, range, delete, txn, compact.
+//! Generates put, range, delete, txn and compact operations.
 
-use super::{Gen, bytes, key, lease_id, range, revision, seldom, value};
+use super::{Gen, bytes, key, lease_id, range, revision, or_default, value};
 use crate::call::Call;
 use crate::play::Op;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use quorate::api::proto::etcdserverpb as pb;
 
-/// How deep txns nest.
+/// Maximum nesting depth of txns.
 const DEPTH: u32 = 3;
 
 pub fn op() -> Gen<Op> {
@@ -18,7 +18,7 @@ pub fn op() -> Gen<Op> {
         10 => put().prop_map(Call::Put),
         10 => read().prop_map(Call::Range),
         4 => delete().prop_map(Call::DeleteRange),
-        10 => txn(DEPTH).prop_map(harmless).prop_map(Call::Txn),
+        10 => txn(DEPTH).prop_map(without_etcd_crash).prop_map(Call::Txn),
         1 => unknown_sort(),
         1 => compact().prop_map(Call::Compact),
     ]
@@ -26,13 +26,13 @@ pub fn op() -> Gen<Op> {
     .boxed()
 }
 
-/// Without nested txns.
+/// Generates a key-value operation without nested txns.
 pub fn flat() -> Gen<Op> {
     prop_oneof![
         4 => put().prop_map(Call::Put),
         2 => read().prop_map(Call::Range),
         2 => delete().prop_map(Call::DeleteRange),
-        4 => txn(0).prop_map(harmless).prop_map(Call::Txn),
+        4 => txn(0).prop_map(without_etcd_crash).prop_map(Call::Txn),
         1 => compact().prop_map(Call::Compact),
     ]
     .prop_map(Op::Call)
@@ -42,14 +42,14 @@ pub fn flat() -> Gen<Op> {
 pub fn put() -> Gen<pb::PutRequest> {
     (
         key(),
-        seldom(0.9, value()),
-        seldom(0.15, lease_id()),
+        or_default(0.9, value()),
+        or_default(0.15, lease_id()),
         prop::bool::weighted(0.4),
         prop::bool::weighted(0.12),
         prop::bool::weighted(0.12),
     )
         .prop_map(|(key, value, lease, prev_kv, ignore_value, ignore_lease)| {
-            // Mostly what is legal with the options.
+            // Make most requests valid for the chosen `ignore_*` options.
             let value = if ignore_value && value.len() < 2 { Bytes::new() } else { value };
             let lease = if ignore_lease && lease < 3 { 0 } else { lease };
             pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
@@ -63,12 +63,12 @@ pub fn read() -> Gen<pb::RangeRequest> {
     let sort = prop_oneof![3 => Just((0, 0)), 5 => (0..=2, 0..=4)];
     let flags = (prop::bool::weighted(0.3), prop::bool::weighted(0.2), prop::bool::weighted(0.15));
     let filters = (
-        seldom(0.12, revision()),
-        seldom(0.12, revision()),
-        seldom(0.12, revision()),
-        seldom(0.12, revision()),
+        or_default(0.12, revision()),
+        or_default(0.12, revision()),
+        or_default(0.12, revision()),
+        or_default(0.12, revision()),
     );
-    (range(), limit, seldom(0.4, revision()), sort, flags, filters)
+    (range(), limit, or_default(0.4, revision()), sort, flags, filters)
         .prop_map(|((key, range_end), limit, revision, sort, flags, filters)| pb::RangeRequest {
             key,
             range_end,
@@ -87,8 +87,9 @@ pub fn read() -> Gen<pb::RangeRequest> {
         .boxed()
 }
 
-/// Only in what changes nothing: 3.5 lets these through, and the stores must stay equal. Only the
-/// order, as well: an unknown target ends a 3.5 server.
+/// Generates a read-only request with an invalid sort order. etcd 3.5 accepts such a request and
+/// Quorate rejects it, so a write would make the stores diverge. The sort target stays valid,
+/// because an invalid target crashes etcd 3.5.
 fn unknown_sort() -> Gen<Call> {
     let alone = (read(), select(vec![5, -1]))
         .prop_map(|(range, sort_order)| pb::RangeRequest { sort_order, ..range });
@@ -111,7 +112,7 @@ pub fn delete() -> Gen<pb::DeleteRangeRequest> {
 
 fn compare() -> Gen<pb::Compare> {
     let number = prop_oneof![4 => 0..=3_i64, 3 => revision()];
-    let matching = (0..=4_i32, number, value(), seldom(0.5, lease_id())).prop_map(
+    let matching = (0..=4_i32, number, value(), or_default(0.5, lease_id())).prop_map(
         |(target, number, value, lease)| {
             let union = match target {
                 0 => TargetUnion::Version(number),
@@ -133,7 +134,7 @@ fn compare() -> Gen<pb::Compare> {
         ],
     );
     let result = prop_oneof![20 => 0..=3, 1 => Just(7)];
-    (result, prop_oneof![8 => matching, 1 => odd], key(), seldom(0.3, range_end()))
+    (result, prop_oneof![8 => matching, 1 => odd], key(), or_default(0.3, range_end()))
         .prop_map(|(result, (target, target_union), key, range_end)| pb::Compare {
             result,
             target,
@@ -155,10 +156,11 @@ pub fn txn(depth: u32) -> Gen<pb::TxnRequest> {
         .boxed()
 }
 
-/// Without what ends etcd: a put that keeps the value of a key which the same txn has deleted.
-fn harmless(mut txn: pb::TxnRequest) -> pb::TxnRequest {
+/// Clears `ignore_value` and `ignore_lease` in a txn that deletes keys. etcd crashes if a put keeps
+/// the value of a key that the same txn has deleted.
+fn without_etcd_crash(mut txn: pb::TxnRequest) -> pb::TxnRequest {
     if deletes(&txn) {
-        keep_nothing(&mut txn);
+        clear_ignore_flags(&mut txn);
     }
     txn
 }
@@ -171,11 +173,11 @@ fn deletes(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-fn keep_nothing(txn: &mut pb::TxnRequest) {
+fn clear_ignore_flags(txn: &mut pb::TxnRequest) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Request::RequestPut(put)) => (put.ignore_value, put.ignore_lease) = (false, false),
-            Some(Request::RequestTxn(nested)) => keep_nothing(nested),
+            Some(Request::RequestTxn(nested)) => clear_ignore_flags(nested),
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Leases, known and unknown.
+//! Generates operations on existing and nonexistent leases.
 
 use super::{Gen, lease_id};
 use crate::call::Call;

@@ -1,4 +1,5 @@
-//! Alarms and what they refuse, hashes, status, and calls that are refused whatever they say.
+//! Generates alarms with the requests that they block, hash and status requests, and calls that
+//! always fail.
 
 use super::{Gen, key, kv, lease, revision};
 use crate::call::Call;
@@ -10,11 +11,11 @@ use quorate::api::proto::etcdserverpb as pb;
 
 pub fn op() -> Gen<Op> {
     let leader = prop_oneof![Just(0), Just(77)];
-    // None that one of the two could go back to.
+    // None of these versions is a valid downgrade target for either server.
     let version = select(vec!["", "3.3", "3.3.0", "4.0", "3.6", "x", "3", "3.3.0-alpha", "3.x"]);
     prop_oneof![
         5 => alarmed(),
-        2 => look(),
+        2 => inspect_alarms(),
         2 => Just(Op::Call(Call::Status(pb::StatusRequest {}))),
         4 => hash(),
         1 => Just(Op::Call(Call::Hash(pb::HashRequest {}))),
@@ -32,10 +33,10 @@ pub fn op() -> Gen<Op> {
     .boxed()
 }
 
-/// One of each, for the question who may.
+/// Generates any of the maintenance and membership calls, to test which users may call them.
 pub fn any_call() -> Gen<Op> {
     prop_oneof![
-        3 => look(),
+        3 => inspect_alarms(),
         2 => hash(),
         1 => Just(Op::Call(Call::Status(pb::StatusRequest {}))),
         1 => Just(Op::Call(Call::Hash(pb::HashRequest {}))),
@@ -56,21 +57,24 @@ pub fn hash() -> Gen<Op> {
         .boxed()
 }
 
-/// An alarm, what happens while it is on, and its end. Never two at once: 3.5 forgets all when one
-/// ends. Members that nobody knows may have alarms too. No nested txns: 3.5 takes what they put for
-/// nothing, and lets it through to a full store.
+/// Generates an operation that activates an alarm, runs some requests, and deactivates the alarm.
+/// The alarm may belong to an unknown member.
+///
+/// Only one alarm is active at a time, because etcd 3.5 forgets all alarms when one is deactivated.
+/// There are no nested txns, because 3.5 ignores their puts in its quota check and lets them write
+/// to a full store.
 fn alarmed() -> Gen<Op> {
     let during =
-        prop_oneof![8 => kv::flat(), 2 => lease::op(), 2 => large(), 2 => look(), 1 => hash()];
+        prop_oneof![8 => kv::flat(), 2 => lease::op(), 2 => large(), 2 => inspect_alarms(), 1 => hash()];
     let member_id = select(vec![0, 7, u64::MAX]);
     (1..=2_i32, member_id, prop::collection::vec(during, 1..8))
         .prop_map(|(alarm, member_id, ops)| Op::Alarmed { alarm, member_id, ops })
         .boxed()
 }
 
-/// Alarms that are asked for, or ended though they are not on. Activating a kind that nobody knows
-/// ends a 3.5 server, and so does an unknown action.
-fn look() -> Gen<Op> {
+/// Generates a request that lists alarms or deactivates an inactive alarm. It never activates an
+/// unknown alarm type or uses an unknown action, because both crash etcd 3.5.
+fn inspect_alarms() -> Gen<Op> {
     let kind = prop_oneof![1 => Just(0), 4 => Just(1), 4 => Just(2), 1 => Just(9)];
     let get =
         (kind.clone(), select(vec![0, 7])).prop_map(|(alarm, member_id)| (0, alarm, member_id));
@@ -93,7 +97,7 @@ fn refused() -> Gen<Op> {
     paths.prop_map(|path| Op::Call(Call::Raw(path, Bytes::new()))).boxed()
 }
 
-/// Around the largest request, and around the largest message.
+/// Generates a put whose size is near the request size limit or the gRPC message size limit.
 fn large() -> Gen<Op> {
     let size = prop_oneof![
         Just(1_572_864 - 4_096),

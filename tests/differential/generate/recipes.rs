@@ -1,5 +1,5 @@
-//! Locks and elections that nobody holds, or that whoever asks holds already: an answer comes at
-//! once.
+//! Generates lock and election operations that never block: each lock or election is either free or
+//! already held by the caller.
 
 use super::Gen;
 use crate::call::Call;
@@ -11,7 +11,8 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::v3electionpb as election;
 use quorate::api::proto::v3lockpb;
 
-/// One lease for each name, so that no two wait for each other; and an unknown one.
+/// Pairs of name and lease ID. Each name has only one lease, so no call waits for another. Lease 77
+/// usually does not exist.
 const HELD: &[(&str, i64)] = &[("a", 1), ("a", 1), ("b", 2), ("", 3), ("c", 77)];
 
 pub fn op() -> Gen<Op> {
@@ -21,7 +22,8 @@ pub fn op() -> Gen<Op> {
             .prop_map(|key| Bytes::from_static(key.as_bytes()))
     };
     let value = || select(vec!["", "x", "y"]).prop_map(|v| Bytes::from_static(v.as_bytes()));
-    // An empty name is filled in while playing.
+    // At run time, a leader key with an empty name is replaced by the key of the last election
+    // winner.
     let leader = || {
         prop_oneof![
             6 => Just(Some(election::LeaderKey::default())),

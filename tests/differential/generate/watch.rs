@@ -1,7 +1,7 @@
-//! Watchers on two streams.
+//! Generates watch requests on two streams.
 
-use super::{Gen, key, range, revision, seldom};
-use crate::play::{Ask, Op};
+use super::{Gen, key, range, revision, or_default};
+use crate::play::{WatchRequest, Op};
 use crate::symbols::{COMPACTED, NOW};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -9,14 +9,15 @@ use quorate::api::proto::etcdserverpb as pb;
 
 pub fn op() -> Gen<Op> {
     let ask = prop_oneof![
-        10 => create().prop_map(Ask::Create),
-        4 => id().prop_map(Ask::Cancel),
-        2 => Just(Ask::Progress),
+        10 => create().prop_map(WatchRequest::Create),
+        4 => id().prop_map(WatchRequest::Cancel),
+        2 => Just(WatchRequest::Progress),
     ];
     (0..2_usize, ask).prop_map(|(stream, ask)| Op::Watch { stream, ask }).boxed()
 }
 
-/// Those that a server assigns, and those that clients choose below.
+/// Generates a watch ID to cancel, from the IDs that servers assign and the IDs that `create`
+/// chooses.
 fn id() -> Gen<i64> {
     prop_oneof![8 => 0..=4_i64, 1 => select(vec![7, 99, i64::MAX, -2])].boxed()
 }
@@ -38,7 +39,7 @@ fn create() -> Gen<pb::WatchCreateRequest> {
         1 => Just(vec![1, 1, 9]),
     ];
     let watch_id =
-        seldom(0.3, prop_oneof![4 => 1..=4_i64, 1 => select(vec![7, i64::MAX, -2])].boxed());
+        or_default(0.3, prop_oneof![4 => 1..=4_i64, 1 => select(vec![7, i64::MAX, -2])].boxed());
     (keys, start, filters, any::<bool>(), watch_id, prop::bool::weighted(0.2), any::<bool>())
         .prop_map(
             |((key, range_end), start_revision, filters, prev_kv, watch_id, fragment, notify)| {
@@ -46,7 +47,7 @@ fn create() -> Gen<pb::WatchCreateRequest> {
                     key,
                     range_end,
                     start_revision,
-                    // Ten minutes apart: none comes while a sequence plays.
+                    // Notifications are sent every ten minutes, so none arrives during a sequence.
                     progress_notify: notify,
                     filters,
                     prev_kv,

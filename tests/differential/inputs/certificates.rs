@@ -10,10 +10,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The number of generated forms, each of which combines two forms of the table.
+/// Number of generated inputs, each of which combines two entries of `chains::forms`.
 const COMBINATIONS: usize = 150;
 
-/// Runs `attempt` with the server binary of each release and with Quorate's.
+/// Runs `attempt` with the server binary of each etcd release and of Quorate.
 pub fn on_servers<'a>(
     releases: impl IntoIterator<Item = &'a Etcd>,
     attempt: impl Fn(&Path) -> Result<String, String>,
@@ -23,7 +23,7 @@ pub fn on_servers<'a>(
     Trial { etcd, quorate: outcome(quorate()) }
 }
 
-/// Where a chain is presented.
+/// The component that verifies a certificate chain.
 #[derive(Clone, Copy, Debug)]
 enum Verifier {
     ClientPort,
@@ -132,7 +132,7 @@ fn users() {
 #[test]
 fn protocol_options() {
     let releases = Etcd::releases();
-    // A flag of the server, and options of `openssl s_client`.
+    // Each input is a server flag and options for `openssl s_client`.
     let forms = [
         ("--tls-min-version=TLS1.3", ""),
         ("--tls-max-version=TLS1.2", ""),

@@ -1,16 +1,16 @@
-//! The one list of inputs that Quorate treats differently from etcd on purpose.
+//! The list of inputs that Quorate intentionally treats differently from etcd.
 //! docs/compatibility.md has the same list as a table.
 
 use super::Outcome;
 
 pub struct Difference {
-    /// The first argument of `compare`.
+    /// The `area` argument of `compare` that this difference applies to.
     area: &'static str,
-    /// The difference covers the forms whose names contain one of these.
+    /// The difference applies to the inputs whose names contain one of these strings.
     forms: &'static [&'static str],
-    /// Whether Quorate accepts these forms.
+    /// Whether Quorate accepts the matching inputs.
     is_accepted: bool,
-    /// The three cells of the row in the documentation.
+    /// `input`, `etcd` and `quorate` are the cells of the row in docs/compatibility.md.
     pub input: &'static str,
     etcd: &'static str,
     quorate: &'static str,

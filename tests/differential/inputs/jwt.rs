@@ -12,7 +12,7 @@ fn keys_and_options() {
     let releases = Etcd::releases();
     let forms = tokens::forms().into_iter().map(|form| (form.name.clone(), form)).collect();
     compare("JWT keys", forms, 8, |form: &tokens::Form| {
-        // etcd 3.5 has no EdDSA and reads no PKCS#1 public key.
+        // etcd 3.5 supports neither EdDSA nor PKCS#1 public keys.
         let is_new = ["EdDSA", "PKCS#1 pub-key"].iter().any(|part| form.name.contains(part));
         let releases = releases.iter().filter(|it| it.minor > 5 || !is_new);
         on_servers(releases, |binary| form.try_on(&mut Server::plain(binary)))
@@ -28,7 +28,7 @@ fn tokens() {
         .map(|(name, token, _)| (name.clone(), (name, token)))
         .collect();
     compare("JWT claims", forms, 3, |(name, token): &(String, String)| {
-        // Only etcd 3.5 refuses a token that was issued by a clock that is ahead.
+        // Only etcd 3.5 rejects a token whose `iat` claim is in the future.
         let releases = releases.iter().filter(|it| it.minor > 5 || !name.contains("\"iat\":4"));
         on_servers(releases, |binary| {
             let mut server = Server::plain(binary);

@@ -1,8 +1,9 @@
 //! Differential tests for inputs: the same configuration, command line, certificate or key goes to
 //! etcd and to Quorate, and acceptance and effect are compared.
 //!
-//! Each submodule has a table of forms. Quorate must agree with one of the etcd releases that
-//! accept a form, and must refuse a form that all of them refuse. `intended` lists the exceptions.
+//! Each submodule has a table of test inputs, called forms. If any etcd release accepts a form,
+//! Quorate must behave like one of those releases. If all releases reject a form, Quorate must
+//! reject it too. `intended` lists the exceptions.
 //!
 //! | variable | meaning |
 //! |---|---|
@@ -14,7 +15,7 @@
 mod certificates;
 mod intended;
 mod jwt;
-#[allow(dead_code, reason = "it serves the tests in tests/it as well")]
+#[allow(dead_code, reason = "shared with the tests in tests/it")]
 #[path = "../../it/tls/pki/mod.rs"]
 mod pki;
 mod setting_forms;
@@ -27,18 +28,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-/// Forms that are tried at the same time. Most of a trial is waiting for a process to start.
+/// Number of inputs that are tested concurrently. Each test mostly waits for a process to start.
 const WORKERS: usize = 4;
 
 /// One release of etcd.
 pub struct Etcd {
     pub server: PathBuf,
-    /// 5 for etcd 3.5.
+    /// The minor version, such as 5 for etcd 3.5.
     pub minor: u32,
 }
 
 impl Etcd {
-    /// The releases to compare with, 3.5 first. The test needs `#[requires(etcd_35)]`.
+    /// Returns the releases to compare with, starting with 3.5. The calling test needs
+    /// `#[requires(etcd_35)]`.
     pub fn releases() -> Vec<Etcd> {
         let first = crate::servers::etcd_binary();
         let more = std::env::var_os("QUORATE_INPUTS_ETCD").unwrap_or_default();
@@ -54,7 +56,7 @@ impl Etcd {
         Etcd { server, minor: minor.unwrap_or_else(|| panic!("not a version of etcd: {text}")) }
     }
 
-    /// The path of `etcdctl` or `etcdutl` of the same release.
+    /// Returns the path of this release's `etcdctl` or `etcdutl`.
     pub fn tool(&self, name: &str) -> PathBuf {
         self.server.with_file_name(name)
     }
@@ -63,15 +65,16 @@ impl Etcd {
 /// What a program did with an input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The observed effect, which is compared.
+    /// The input was accepted. Holds the observed effect, which is compared.
     Accepted(String),
-    /// The error message, which is only shown.
+    /// The input was rejected. Holds the error message, which is printed but not compared.
     Refused(String),
 }
 
-/// One form's outcomes.
+/// The outcomes of one input on etcd and on Quorate.
 pub struct Trial {
-    /// One for each release that the form applies to. If it is empty, the form is not counted.
+    /// One outcome per etcd release that the input applies to. If there are none, the input is
+    /// skipped.
     pub etcd: Vec<Outcome>,
     pub quorate: Outcome,
 }
@@ -89,8 +92,8 @@ pub fn prng() -> Prng {
     Prng::new(crate::number("QUORATE_DIFFERENTIAL_SEED").unwrap_or(1))
 }
 
-/// Tries named forms and fails with every difference that is not listed for `area`. By default it
-/// tries a seeded sample of `quick` forms.
+/// Runs `try_form` on the named inputs, and fails if any difference is not listed as intended for
+/// `area`. By default it tests a seeded sample of `quick` inputs.
 pub fn compare<F: Send>(
     area: &str,
     mut forms: Vec<(String, F)>,

@@ -1,6 +1,7 @@
-//! The tables of configuration forms. `{client}`, `{peer}` and `{spare}` are free addresses, `{dir}`
-//! is the working directory and `{ff}` a byte that is not UTF-8. In a file, `{base}` is the settings
-//! that every member needs, and `{json}` is the same as JSON.
+//! Tables of server configurations to test. `{client}`, `{peer}` and `{spare}` are free addresses,
+//! `{dir}` is the working directory, and `{ff}` is a byte that is not valid UTF-8. In a file,
+//! `{base}` expands to the settings that every member needs, and `{json}` to the same settings as
+//! JSON.
 
 use super::prng;
 
@@ -10,13 +11,14 @@ type Encoding = fn(&str) -> Vec<u8>;
 pub struct Input {
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
-    /// The content of the file `config`, which then has the base settings instead of the flags.
+    /// Content and encoding of the file `config`. If set, the base settings come from this file
+    /// instead of from flags.
     pub file: Option<(String, Encoding)>,
-    /// The base setting that is left out.
+    /// Name of the base setting to omit.
     pub replaces: Option<&'static str>,
-    /// Whether the member has been started before.
+    /// Whether the member restarts on an existing data directory.
     pub has_data: bool,
-    /// The first etcd 3.x to compare with.
+    /// Minor version of the oldest etcd 3.x release to compare with.
     pub since: u32,
 }
 
@@ -55,7 +57,8 @@ const DURATIONS: &[&str] = &[
 const EDGES: &[&str] = &["0", "-1"];
 const TIME_EDGES: &[&str] = &["0", "-1s", "-1"];
 
-/// Each value is tried as a flag, as a variable and in a file. The number is `Input::since`.
+/// Entries of (setting, `Input::since`, values). Each value is tested as a flag, as an environment
+/// variable and in a file.
 const SETTINGS: &[(&str, u32, &[&str])] = &[
     ("max-txn-ops", 5, INTEGERS),
     (
@@ -139,7 +142,8 @@ const SETTINGS: &[(&str, u32, &[&str])] = &[
     ),
 ];
 
-/// Arguments, separated by spaces. A word in capitals before `=` is a variable.
+/// Entries of (`Input::since`, space-separated arguments). A word of the form `ETCD_X=y` sets an
+/// environment variable.
 const LINES: &[(u32, &str)] = &[
     (5, "--"),
     (5, "-- --name=a"),
@@ -304,7 +308,8 @@ pub fn forms() -> Vec<(String, Input)> {
     forms
 }
 
-/// Files that combine valid forms: keys in any case, repeated, merged and in any encoding.
+/// Generates configuration files that combine valid syntax: keys in any case, repeated keys, YAML
+/// merges and different encodings.
 fn combinations() -> Vec<(String, Input)> {
     const KEYS: [&str; 3] = ["max-txn-ops", "Max-Txn-Ops", "\"MAX-TXN-OPS\""];
     const VALUES: [&str; 7] = ["8", "0x10", "011", "1e3", "1_0", "~", "!!int '17'"];

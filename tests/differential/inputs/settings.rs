@@ -1,5 +1,6 @@
-//! The server's configuration as flags, variables and files. Each form starts a member, and the
-//! effect is what a client and the file system show of it.
+//! Compares how the servers read flags, environment variables and configuration files. Each input
+//! starts a member, whose effective configuration is observed through client requests and the file
+//! system.
 
 use super::setting_forms::{Input, forms};
 use super::{Etcd, Outcome, Trial, compare};
@@ -12,10 +13,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A member that neither serves nor exits for this long has refused its configuration.
+/// A member that neither serves nor exits within this time is treated as having rejected its
+/// configuration.
 const START_MAX: Duration = Duration::from_secs(20);
 
-/// What every form starts from, unless it has a setting of the same name.
+/// The base settings of every input. An input can override a setting by name.
 const BASE: [(&str, &str); 9] = [
     ("data-dir", "data"),
     ("name", "m"),
@@ -33,7 +35,7 @@ const BASE: [(&str, &str); 9] = [
 fn the_server_reads_its_configuration_as_etcd_does() {
     let releases = Etcd::releases();
     compare("configuration", forms(), 30, |input| {
-        // Ids are derived from URLs, so every server gets the same ports.
+        // Member and cluster IDs are derived from URLs, so all servers must use the same ports.
         let ports = ["client", "peer", "spare"].map(|name| (name, free_port()));
         // etcd 3.7 has no experimental settings, and ignores them in a variable or a file.
         let is_experimental = input.replaces.is_some_and(|key| key.starts_with("experimental-"));
@@ -81,7 +83,7 @@ fn start(
         };
         ports.iter().fold(text, address)
     };
-    // A table cannot hold a byte that is not UTF-8, so it has a placeholder for one.
+    // A string literal cannot hold invalid UTF-8, so the tables use the placeholder `{ff}`.
     let raw = |text: &str| {
         let parts: Vec<_> = fill(text).split("{ff}").map(|it| it.as_bytes().to_vec()).collect();
         OsString::from_vec(parts.join(&0xff))
@@ -142,7 +144,7 @@ fn effect(client: &str, dir: &Path) -> Value {
         "members": list["members"],
         "txn ops": txn_ops.last(),
         "takes 3 kB": is_served("/v3/kv/put", json!({"key": "YQ==", "value": "AAAA".repeat(1000)})),
-        // Both report "no quota" in their own way.
+        // The two servers report "no quota" with different non-positive values.
         "quota": quota.and_then(|it| it.parse::<f64>().ok()).filter(|it| *it > 0.0),
         "histograms": metrics.contains("grpc_server_handling_seconds"),
         "files": files,
@@ -150,7 +152,8 @@ fn effect(client: &str, dir: &Path) -> Value {
     })
 }
 
-/// The line may be written a moment after the first request was served.
+/// Returns whether the server logs its readiness as JSON at info level. Polls, because the line may
+/// be written shortly after the first request is served.
 fn logs_readiness(dir: &Path) -> bool {
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(2) {

@@ -1,9 +1,11 @@
-//! The tables of command lines. The keys `a/01` to `a/12` exist, `{key}` is a new one, `{open}` and
-//! `{locked}` are servers without and with auth, and `snapshot` is a file in the working directory.
+//! Tables of etcdctl and etcdutl command lines to test. The keys `a/01` to `a/12` exist, `{key}` is
+//! a new key, `{open}` and `{locked}` are servers without and with auth, and `snapshot` is a file
+//! in the working directory.
 //!
-//! Words are separated by spaces; `␣` is a space within one, `''` is an empty one, and `ETCDCTL_X=y`
-//! is a variable. What follows ` < ` is standard input. A line may begin with `3.7` if it is for that
-//! release, and then with `?` if its output is not compared.
+//! Words are separated by spaces. `␣` is a space within a word, `''` is an empty word, and
+//! `ETCDCTL_X=y` sets an environment variable. Text after ` < ` is standard input. The prefix `3.7`
+//! marks a line that needs that release, and the prefix `?` (after any `3.7`) marks a line whose
+//! output is not compared.
 
 use super::prng;
 
@@ -12,7 +14,7 @@ pub struct Line {
     pub words: Vec<String>,
     pub input: String,
     pub compares_output: bool,
-    /// The first etcd 3.x to compare with.
+    /// Minor version of the oldest etcd 3.x release to compare with.
     pub since: u32,
 }
 
@@ -97,7 +99,7 @@ const CTL: &[&str] = &[
     "ETCDCTL_HEX= ETCDCTL_API=3 get a/01",
     "ETCDCTL_HEX=maybe get a/01",
     "ETCDCTL_HEX=true get a/01 --hex=false",
-    // Arguments that a command has no use for.
+    // Superfluous arguments.
     "member list extra",
     "? endpoint health --cluster true",
     "? lease list extra",
@@ -178,7 +180,8 @@ const UTL: &[&str] = &[
     "? snapshot restore snapshot --data-dir d --bump-revision 1",
 ];
 
-/// Each is a flag's spellings. `generated` scatters them over a `get`.
+/// Alternative spellings and values of each flag. `generated` inserts them at random positions in a
+/// `get` command.
 const FLAGS: &[&[&str]] = &[
     &["--limit 2", "--limit=0b11", "--limit -1"],
     &["--order DESCEND", "--order=ascend"],

@@ -1,5 +1,6 @@
-//! Command lines of etcdctl and etcdutl. Both tools talk to the same etcd, and the effect is their
-//! output, the keys they write and the files they create.
+//! Compares how etcdctl and etcdutl, and Quorate's equivalents, parse command lines. All tools
+//! connect to the same etcd server. The test compares their output, the keys they write and the
+//! files they create.
 
 use super::tool_forms::{Line, forms};
 use super::{Etcd, Outcome, Trial, compare};
@@ -13,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The etcd servers that the lines are run against.
+/// The etcd servers that the command lines run against.
 struct Servers {
     open: Cluster,
-    /// Has auth enabled, with the user `root:secret`.
+    /// A server with auth enabled and the user `root:secret`.
     locked: Cluster,
     etcdctl: PathBuf,
     has_ipv6: bool,
@@ -41,19 +42,19 @@ impl Servers {
         servers.open.wait_ready();
         servers.locked.wait_ready();
         for number in 1..=12 {
-            servers.ask(
+            servers.run_etcdctl(
                 &servers.open,
                 &["put", &format!("a/{number:02}"), &format!("{}", 20 - number)],
             );
         }
-        servers.ask(&servers.open, &["snapshot", "save", "snapshot"]);
-        servers.ask(&servers.locked, &["put", "a/01", "behind a password"]);
-        servers.ask(&servers.locked, &["user", "add", "root:secret"]);
-        servers.ask(&servers.locked, &["auth", "enable"]);
+        servers.run_etcdctl(&servers.open, &["snapshot", "save", "snapshot"]);
+        servers.run_etcdctl(&servers.locked, &["put", "a/01", "behind a password"]);
+        servers.run_etcdctl(&servers.locked, &["user", "add", "root:secret"]);
+        servers.run_etcdctl(&servers.locked, &["auth", "enable"]);
         servers
     }
 
-    fn ask(&self, cluster: &Cluster, args: &[&str]) -> String {
+    fn run_etcdctl(&self, cluster: &Cluster, args: &[&str]) -> String {
         let mut command = Command::new(&self.etcdctl);
         command.args(["--endpoints", &cluster.endpoints()]).args(args);
         let ran = Ran::from(command.current_dir(cluster.dir.path()).output().expect("it runs"));
@@ -67,7 +68,7 @@ impl Servers {
         let dir = TempDir::new("line");
         let [socket, snapshot] = ["socket:0", "snapshot"].map(|it| self.open.dir.path().join(it));
         std::os::unix::fs::symlink(socket, dir.path().join("socket:0")).expect("linked");
-        // etcdutl's hashkv writes to the file.
+        // Copy the snapshot instead of linking it, because etcdutl's hashkv modifies the file.
         std::fs::copy(snapshot, dir.path().join("snapshot")).expect("copied");
         let fill = |text: &str| {
             text.replace("{key}", &key)
@@ -76,7 +77,7 @@ impl Servers {
                 .replace("{locked}", &self.locked.endpoints())
                 .replace("{dir}", &dir.path().to_string_lossy())
         };
-        // Without a controlling terminal, as in a script.
+        // Run the tool without a controlling terminal, as a script would.
         let mut command = Command::new("setsid");
         command.arg("--wait").arg(tool).current_dir(dir.path());
         if line.tool == "etcdctl"
@@ -93,7 +94,7 @@ impl Servers {
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the tool runs");
-        // A tool that refuses its arguments does not read its input.
+        // Ignore a write error, because a tool that rejects its arguments does not read its input.
         let _ = child.stdin.take().expect("piped").write_all(fill(&line.input).as_bytes());
         let ran = Ran::from(child.wait_with_output().expect("it ends"));
         assert!(!ran.stderr.contains("panicked at"), "{ran:?}");
@@ -102,7 +103,7 @@ impl Servers {
         }
         let mut effect = if line.compares_output { ran.stdout } else { String::new() };
         if line.input.contains("{key}") || line.words.iter().any(|word| word.contains("{key}")) {
-            effect += &self.ask(&self.open, &["get", "--prefix", &key]);
+            effect += &self.run_etcdctl(&self.open, &["get", "--prefix", &key]);
         }
         let names =
             std::fs::read_dir(dir.path()).expect("read").map(|it| it.expect("read").file_name());
@@ -138,7 +139,8 @@ fn the_tools_read_command_lines_as_etcds_do() {
     });
 }
 
-/// What a tool's shell completion offers after these words.
+/// Returns the shell completions that `tool` offers after `words`: subcommands if `start` is empty,
+/// and otherwise flags.
 fn completions(tool: &Path, words: &[String], start: &str) -> Vec<String> {
     let output = Command::new(tool).arg("__complete").args(words).arg(start).output();
     let text = output.map(|output| Ran::from(output).stdout).unwrap_or_default();
@@ -146,7 +148,8 @@ fn completions(tool: &Path, words: &[String], start: &str) -> Vec<String> {
     names.filter(|name| name.starts_with('-') != start.is_empty() && name != "help").collect()
 }
 
-/// The commands and flags at and below `words` that etcd's tool has and ours does not.
+/// Returns the subcommands and flags under the command `words` that etcd's tool has and Quorate's
+/// tool lacks.
 fn lacking(theirs: &Path, ours: &Path, words: &[String]) -> Vec<String> {
     let output = Command::new(ours).args(words).arg("--help").output().expect("it runs");
     if !output.status.success() {
@@ -155,7 +158,8 @@ fn lacking(theirs: &Path, ours: &Path, words: &[String]) -> Vec<String> {
     let help = Ran::from(output).stdout;
     let is_known = |flag: &String| {
         help.contains(&format!("{flag} ")) || help.contains(&format!("{flag}[")) || {
-            // It may be hidden. A wrong value is another error.
+            // The flag may be hidden from the help, so try it. A known flag with an invalid value
+            // produces a different error.
             let output =
                 Command::new(ours).args(words).args([&format!("{flag}=1"), "--help"]).output();
             !Ran::from(output.expect("it runs")).stderr.contains("unexpected argument")
@@ -178,7 +182,7 @@ fn the_tools_have_every_command_and_flag() {
     for name in ["etcdctl", "etcdutl"] {
         all.extend(releases.iter().map(|etcd| (name, etcd.tool(name))));
     }
-    // Debian 12 has 3.4.
+    // Also check the etcdctl on `PATH`, which is 3.4 on Debian 12.
     all.push(("etcdctl", "etcdctl".into()));
     let mut forms = Vec::new();
     for (name, tool) in &all {
