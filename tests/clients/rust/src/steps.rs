@@ -1,6 +1,7 @@
-//! The crate `etcd-client` (tonic): key values, txn, watch, lease, lock, election, auth.
+//! Tests Quorate with the tonic-based `etcd-client` crate: key-value operations, txns, watches,
+//! leases, locks, elections and auth.
 //!
-//! Prints `ok NAME` or `FAILED NAME: why` for every step; run.sh starts the members.
+//! Prints `ok NAME` or `FAILED NAME: reason` for each step. run.sh starts the members.
 
 use etcd_client::*;
 use std::future::Future;
@@ -19,17 +20,17 @@ macro_rules! eq {
     };
 }
 
-/// `?` over every error of the library and over absent fields.
-trait Told<T> {
-    fn told(self) -> std::result::Result<T, String>;
+/// Converts a client error or a missing field into a `String` error, so that `?` works on both.
+trait OrFail<T> {
+    fn or_fail(self) -> std::result::Result<T, String>;
 }
-impl<T> Told<T> for std::result::Result<T, Error> {
-    fn told(self) -> std::result::Result<T, String> {
+impl<T> OrFail<T> for std::result::Result<T, Error> {
+    fn or_fail(self) -> std::result::Result<T, String> {
         self.map_err(|error| error.to_string())
     }
 }
-impl<T> Told<T> for Option<T> {
-    fn told(self) -> std::result::Result<T, String> {
+impl<T> OrFail<T> for Option<T> {
+    fn or_fail(self) -> std::result::Result<T, String> {
         self.ok_or_else(|| "a field is absent".to_string())
     }
 }
@@ -62,22 +63,22 @@ impl Steps {
 }
 
 async fn put(client: &mut Client, key: &str, value: &str) -> std::result::Result<i64, String> {
-    let answer = client.put(key, value, None).await.told()?;
-    Ok(answer.header().told()?.revision())
+    let response = client.put(key, value, None).await.or_fail()?;
+    Ok(response.header().or_fail()?.revision())
 }
 
 async fn get(client: &mut Client, key: &str) -> std::result::Result<Option<String>, String> {
-    let answer = client.get(key, None).await.told()?;
-    Ok(answer.kvs().first().map(|kv| String::from_utf8_lossy(kv.value()).into_owned()))
+    let response = client.get(key, None).await.or_fail()?;
+    Ok(response.kvs().first().map(|kv| String::from_utf8_lossy(kv.value()).into_owned()))
 }
 
 async fn kv(mut c: Client, mut other: Client) -> Outcome {
     eq!(get(&mut c, "/none").await?, None);
     let first = put(&mut c, "/a", "1").await?;
-    let answer = c.put("/a", "2", Some(PutOptions::new().with_prev_key())).await.told()?;
-    eq!(answer.prev_key().told()?.value(), b"1");
-    let answer = other.get("/a", None).await.told()?;
-    let read = &answer.kvs()[0];
+    let response = c.put("/a", "2", Some(PutOptions::new().with_prev_key())).await.or_fail()?;
+    eq!(response.prev_key().or_fail()?.value(), b"1");
+    let response = other.get("/a", None).await.or_fail()?;
+    let read = &response.kvs()[0];
     eq!((read.value(), read.version(), read.create_revision()), (&b"2"[..], 2, first));
     for i in 0..10 {
         put(&mut c, &format!("/range/{i}"), &format!("{}", 9 - i)).await?;
@@ -86,17 +87,17 @@ async fn kv(mut c: Client, mut other: Client) -> Outcome {
         .with_prefix()
         .with_sort(SortTarget::Value, SortOrder::Ascend)
         .with_limit(3);
-    let answer = other.get("/range/", Some(options)).await.told()?;
-    let keys: Vec<&[u8]> = answer.kvs().iter().map(|kv| kv.key()).collect();
+    let response = other.get("/range/", Some(options)).await.or_fail()?;
+    let keys: Vec<&[u8]> = response.kvs().iter().map(|kv| kv.key()).collect();
     eq!(keys, [b"/range/9", b"/range/8", b"/range/7"]);
-    eq!((answer.more(), answer.count()), (true, 10));
-    let answer = c.get("/range/", Some(GetOptions::new().with_prefix().with_count_only())).await;
-    eq!(answer.told()?.count(), 10);
+    eq!((response.more(), response.count()), (true, 10));
+    let response = c.get("/range/", Some(GetOptions::new().with_prefix().with_count_only())).await;
+    eq!(response.or_fail()?.count(), 10);
     let options = GetOptions::new().with_revision(first);
-    eq!(c.get("/a", Some(options)).await.told()?.kvs()[0].value(), b"1");
-    let answer = c.delete("/range/", Some(DeleteOptions::new().with_prefix().with_prev_key())).await;
-    let answer = answer.told()?;
-    eq!((answer.deleted(), answer.prev_kvs().len()), (10, 10));
+    eq!(c.get("/a", Some(options)).await.or_fail()?.kvs()[0].value(), b"1");
+    let response = c.delete("/range/", Some(DeleteOptions::new().with_prefix().with_prev_key())).await;
+    let response = response.or_fail()?;
+    eq!((response.deleted(), response.prev_kvs().len()), (10, 10));
     refused(c.get("/a", Some(GetOptions::new().with_revision(999_999))).await, "future revision")
 }
 
@@ -117,9 +118,9 @@ async fn txn(mut c: Client) -> Outcome {
         TxnOp::delete("/none", None),
         TxnOp::txn(nested),
     ]);
-    let answer = c.txn(txn.or_else([TxnOp::put("/txn/no", "1", None)])).await.told()?;
-    eq!((answer.succeeded(), answer.op_responses().len()), (true, 4));
-    match &answer.op_responses()[1] {
+    let response = c.txn(txn.or_else([TxnOp::put("/txn/no", "1", None)])).await.or_fail()?;
+    eq!((response.succeeded(), response.op_responses().len()), (true, 4));
+    match &response.op_responses()[1] {
         TxnOpResponse::Get(read) => eq!(read.kvs()[0].value(), b"2"),
         other => return Err(format!("{other:?} for a get")),
     }
@@ -128,16 +129,16 @@ async fn txn(mut c: Client) -> Outcome {
         .when([Compare::version("/a", CompareOp::Less, 1)])
         .and_then([TxnOp::put("/txn/no", "1", None)])
         .or_else([TxnOp::get("/txn/a", None)]);
-    eq!(c.txn(txn).await.told()?.succeeded(), false);
+    eq!(c.txn(txn).await.or_fail()?.succeeded(), false);
     eq!(get(&mut c, "/txn/no").await?, None);
     let twice = Txn::new().and_then([TxnOp::put("/d", "1", None), TxnOp::put("/d", "2", None)]);
     refused(c.txn(twice).await, "etcdserver: duplicate key given in txn request")
 }
 
-/// The next answer with events or of another kind than a progress notification.
+/// Returns the next response on a watch stream, waiting up to 15 s.
 async fn next(stream: &mut WatchStream) -> std::result::Result<WatchResponse, String> {
     match tokio::time::timeout(Duration::from_secs(15), stream.message()).await {
-        Ok(message) => message.told()?.told(),
+        Ok(message) => message.or_fail()?.or_fail(),
         Err(_) => Err("no watch answer within 15 s".to_string()),
     }
 }
@@ -146,7 +147,7 @@ async fn values(stream: &mut WatchStream, count: usize) -> std::result::Result<V
     let mut got = Vec::new();
     while got.len() < count {
         for event in next(stream).await?.events() {
-            let kv = event.kv().told()?;
+            let kv = event.kv().or_fail()?;
             got.push(match event.event_type() {
                 EventType::Put => String::from_utf8_lossy(kv.value()).into_owned(),
                 EventType::Delete => "deleted".to_string(),
@@ -158,144 +159,145 @@ async fn values(stream: &mut WatchStream, count: usize) -> std::result::Result<V
 
 async fn watch(mut c: Client, mut other: Client) -> Outcome {
     let mut stream =
-        other.watch("/w/", Some(WatchOptions::new().with_prefix().with_prev_key())).await.told()?;
+        other.watch("/w/", Some(WatchOptions::new().with_prefix().with_prev_key())).await.or_fail()?;
     eq!(next(&mut stream).await?.created(), true);
     let first = put(&mut c, "/w/a", "1").await?;
     put(&mut c, "/w/b", "2").await?;
     put(&mut c, "/w/a", "3").await?;
-    c.delete("/w/a", None).await.told()?;
+    c.delete("/w/a", None).await.or_fail()?;
     eq!(values(&mut stream, 4).await?, ["1", "2", "3", "deleted"]);
-    stream.request_progress().await.told()?;
+    stream.request_progress().await.or_fail()?;
     let progress = next(&mut stream).await?;
     eq!((progress.watch_id(), progress.events().len()), (-1, 0));
-    eq!(progress.header().told()?.revision() >= first + 3, true);
-    // A second watch on the stream, from the past and without puts.
+    eq!(progress.header().or_fail()?.revision() >= first + 3, true);
+    // Add a second watch to the stream, with a past start revision and a filter that drops puts.
     let options = WatchOptions::new()
         .with_prefix()
         .with_start_revision(first)
         .with_filters([WatchFilterType::NoPut])
         .with_watch_id(77);
-    stream.watch("/w/", Some(options)).await.told()?;
+    stream.watch("/w/", Some(options)).await.or_fail()?;
     eq!(next(&mut stream).await?.watch_id(), 77);
     eq!(values(&mut stream, 1).await?, ["deleted"]);
-    stream.cancel(77).await.told()?;
+    stream.cancel(77).await.or_fail()?;
     let gone = next(&mut stream).await?;
     eq!((gone.canceled(), gone.watch_id()), (true, 77));
-    // One txn's events come as one answer.
+    // The events of one txn arrive in one response.
     let both = [TxnOp::put("/w/x", "1", None), TxnOp::put("/w/y", "2", None)];
-    c.txn(Txn::new().and_then(both)).await.told()?;
+    c.txn(Txn::new().and_then(both)).await.or_fail()?;
     eq!(next(&mut stream).await?.events().len(), 2);
-    // A start that was compacted away.
+    // A watch whose start revision has been compacted is canceled.
     let now = put(&mut c, "/w/a", "4").await?;
-    c.compact(now, Some(CompactionOptions::new().with_physical())).await.told()?;
-    let mut late = c.watch("/w/a", Some(WatchOptions::new().with_start_revision(first))).await.told()?;
-    let mut answer = next(&mut late).await?;
-    if !answer.canceled() {
-        answer = next(&mut late).await?;
+    c.compact(now, Some(CompactionOptions::new().with_physical())).await.or_fail()?;
+    let mut late = c.watch("/w/a", Some(WatchOptions::new().with_start_revision(first))).await.or_fail()?;
+    let mut response = next(&mut late).await?;
+    if !response.canceled() {
+        response = next(&mut late).await?;
     }
-    eq!((answer.canceled(), answer.compact_revision()), (true, now));
+    eq!((response.canceled(), response.compact_revision()), (true, now));
     Ok(())
 }
 
 async fn lease(mut c: Client, mut other: Client) -> Outcome {
-    let granted = c.lease_grant(30, Some(LeaseGrantOptions::new().with_id(4711))).await.told()?;
+    let granted = c.lease_grant(30, Some(LeaseGrantOptions::new().with_id(4711))).await.or_fail()?;
     eq!((granted.id(), granted.ttl()), (4711, 30));
-    c.put("/lease/a", "1", Some(PutOptions::new().with_lease(4711))).await.told()?;
+    c.put("/lease/a", "1", Some(PutOptions::new().with_lease(4711))).await.or_fail()?;
     let left = other.lease_time_to_live(4711, Some(LeaseTimeToLiveOptions::new().with_keys())).await;
-    let left = left.told()?;
+    let left = left.or_fail()?;
     eq!((left.granted_ttl(), left.keys()[0].as_slice()), (30, &b"/lease/a"[..]));
-    let (mut keeper, mut stream) = other.lease_keep_alive(4711).await.told()?;
+    let (mut keeper, mut stream) = other.lease_keep_alive(4711).await.or_fail()?;
     for _ in 0..3 {
-        keeper.keep_alive().await.told()?;
-        eq!(stream.message().await.told()?.told()?.ttl(), 30);
+        keeper.keep_alive().await.or_fail()?;
+        eq!(stream.message().await.or_fail()?.or_fail()?.ttl(), 30);
     }
-    eq!(c.leases().await.told()?.leases().iter().any(|lease| lease.id() == 4711), true);
-    c.lease_revoke(4711).await.told()?;
+    eq!(c.leases().await.or_fail()?.leases().iter().any(|lease| lease.id() == 4711), true);
+    c.lease_revoke(4711).await.or_fail()?;
     eq!(get(&mut other, "/lease/a").await?, None);
-    eq!(c.lease_time_to_live(4711, None).await.told()?.ttl(), -1);
+    eq!(c.lease_time_to_live(4711, None).await.or_fail()?.ttl(), -1);
     refused(c.lease_revoke(4711).await, "etcdserver: requested lease not found")?;
     let (mut keeper, mut stream) = match c.lease_keep_alive(4711).await {
         Ok(both) => both,
-        // The library asks once itself, and tells of an unknown lease by an error.
+        // The library sends a first keep-alive itself, and returns an error if the lease is
+        // unknown.
         Err(error) => return if error.to_string().contains("not") { expiry(c, other).await } else { Err(error.to_string()) },
     };
-    keeper.keep_alive().await.told()?;
-    eq!(stream.message().await.told()?.told()?.ttl(), 0);
+    keeper.keep_alive().await.or_fail()?;
+    eq!(stream.message().await.or_fail()?.or_fail()?.ttl(), 0);
     expiry(c, other).await
 }
 
 async fn expiry(mut c: Client, mut other: Client) -> Outcome {
-    let (left, kept) = (c.lease_grant(2, None).await.told()?, c.lease_grant(2, None).await.told()?);
-    c.put("/expire/left", "1", Some(PutOptions::new().with_lease(left.id()))).await.told()?;
-    c.put("/expire/kept", "1", Some(PutOptions::new().with_lease(kept.id()))).await.told()?;
-    let (mut keeper, mut stream) = other.lease_keep_alive(kept.id()).await.told()?;
+    let (left, kept) = (c.lease_grant(2, None).await.or_fail()?, c.lease_grant(2, None).await.or_fail()?);
+    c.put("/expire/left", "1", Some(PutOptions::new().with_lease(left.id()))).await.or_fail()?;
+    c.put("/expire/kept", "1", Some(PutOptions::new().with_lease(kept.id()))).await.or_fail()?;
+    let (mut keeper, mut stream) = other.lease_keep_alive(kept.id()).await.or_fail()?;
     let begun = Instant::now();
     while get(&mut other, "/expire/left").await?.is_some() {
-        keeper.keep_alive().await.told()?;
-        stream.message().await.told()?.told()?;
+        keeper.keep_alive().await.or_fail()?;
+        stream.message().await.or_fail()?.or_fail()?;
         tokio::time::sleep(Duration::from_millis(200)).await;
         eq!(begun.elapsed() < Duration::from_secs(12), true);
     }
     eq!(begun.elapsed() > Duration::from_millis(1500), true);
     eq!(get(&mut c, "/expire/kept").await?, Some("1".to_string()));
-    c.lease_revoke(kept.id()).await.told()?;
+    c.lease_revoke(kept.id()).await.or_fail()?;
     Ok(())
 }
 
 async fn lock(mut c: Client, mut other: Client) -> Outcome {
-    let held = c.lock("l", None).await.told()?;
+    let held = c.lock("l", None).await.or_fail()?;
     let mut waiter = other.clone();
     let waiting = tokio::spawn(async move { waiter.lock("l", None).await.map(|l| l.key().to_vec()) });
     tokio::time::sleep(Duration::from_millis(700)).await;
     eq!(waiting.is_finished(), false);
-    c.unlock(held.key()).await.told()?;
-    let key = waiting.await.map_err(|error| error.to_string())?.told()?;
+    c.unlock(held.key()).await.or_fail()?;
+    let key = waiting.await.map_err(|error| error.to_string())?.or_fail()?;
     eq!(key == held.key(), false);
-    other.unlock(key).await.told()?;
-    // A holder whose lease ends loses the lock.
-    let lease = c.lease_grant(2, None).await.told()?.id();
-    c.lock("dead", Some(LockOptions::new().with_lease(lease))).await.told()?;
-    let next = other.lock("dead", None).await.told()?;
-    other.unlock(next.key()).await.told()?;
+    other.unlock(key).await.or_fail()?;
+    // The holder loses the lock when its lease expires.
+    let lease = c.lease_grant(2, None).await.or_fail()?.id();
+    c.lock("dead", Some(LockOptions::new().with_lease(lease))).await.or_fail()?;
+    let next = other.lock("dead", None).await.or_fail()?;
+    other.unlock(next.key()).await.or_fail()?;
     Ok(())
 }
 
 async fn election(mut c: Client, mut other: Client) -> Outcome {
     refused(c.leader("boss").await, "election: no leader")?;
-    let first = c.lease_grant(20, None).await.told()?.id();
-    let second = c.lease_grant(20, None).await.told()?.id();
-    let answer = c.campaign("boss", "one", first).await.told()?;
-    let leader = answer.leader().told()?.clone();
+    let first = c.lease_grant(20, None).await.or_fail()?.id();
+    let second = c.lease_grant(20, None).await.or_fail()?.id();
+    let response = c.campaign("boss", "one", first).await.or_fail()?;
+    let leader = response.leader().or_fail()?.clone();
     eq!(leader.lease(), first);
-    let mut observed = other.observe("boss").await.told()?;
-    let value = |answer: LeaderResponse| {
-        answer.kv().map(|kv| String::from_utf8_lossy(kv.value()).into_owned())
+    let mut observed = other.observe("boss").await.or_fail()?;
+    let value = |response: LeaderResponse| {
+        response.kv().map(|kv| String::from_utf8_lossy(kv.value()).into_owned())
     };
-    eq!(observed.message().await.told()?.and_then(value), Some("one".to_string()));
-    c.proclaim("uno", Some(ProclaimOptions::new().with_leader(leader.clone()))).await.told()?;
-    eq!(observed.message().await.told()?.and_then(value), Some("uno".to_string()));
-    eq!(value(other.leader("boss").await.told()?), Some("uno".to_string()));
+    eq!(observed.message().await.or_fail()?.and_then(value), Some("one".to_string()));
+    c.proclaim("uno", Some(ProclaimOptions::new().with_leader(leader.clone()))).await.or_fail()?;
+    eq!(observed.message().await.or_fail()?.and_then(value), Some("uno".to_string()));
+    eq!(value(other.leader("boss").await.or_fail()?), Some("uno".to_string()));
     let mut candidate = other.clone();
     let waiting = tokio::spawn(async move {
-        candidate.campaign("boss", "two", second).await.map(|answer| answer.leader().cloned())
+        candidate.campaign("boss", "two", second).await.map(|response| response.leader().cloned())
     });
     tokio::time::sleep(Duration::from_millis(500)).await;
     eq!(waiting.is_finished(), false);
-    c.resign(Some(ResignOptions::new().with_leader(leader.clone()))).await.told()?;
-    let next = waiting.await.map_err(|error| error.to_string())?.told()?.told()?;
-    eq!(observed.message().await.told()?.and_then(value), Some("two".to_string()));
+    c.resign(Some(ResignOptions::new().with_leader(leader.clone()))).await.or_fail()?;
+    let next = waiting.await.map_err(|error| error.to_string())?.or_fail()?.or_fail()?;
+    eq!(observed.message().await.or_fail()?.and_then(value), Some("two".to_string()));
     let late = c.proclaim("late", Some(ProclaimOptions::new().with_leader(leader))).await;
     refused(late, "election: not leader")?;
-    other.resign(Some(ResignOptions::new().with_leader(next))).await.told()?;
-    c.lease_revoke(first).await.told()?;
-    c.lease_revoke(second).await.told()?;
+    other.resign(Some(ResignOptions::new().with_leader(next))).await.or_fail()?;
+    c.lease_revoke(first).await.or_fail()?;
+    c.lease_revoke(second).await.or_fail()?;
     Ok(())
 }
 
 async fn maintenance(mut c: Client, count: usize) -> Outcome {
-    let members = c.member_list().await.told()?;
+    let members = c.member_list().await.or_fail()?;
     eq!(members.members().len(), count);
-    let status = c.status().await.told()?;
+    let status = c.status().await.or_fail()?;
     eq!(members.members().iter().any(|member| member.id() == status.leader()), true);
     eq!(status.db_size() > 0 && status.raft_term() > 0 && status.raft_index() > 0, true);
     let id = members.members()[0].id();
@@ -304,32 +306,33 @@ async fn maintenance(mut c: Client, count: usize) -> Outcome {
         options.with_member(id);
         Some(options)
     };
-    c.alarm(AlarmAction::Activate, AlarmType::Nospace, options()).await.told()?;
+    c.alarm(AlarmAction::Activate, AlarmType::Nospace, options()).await.or_fail()?;
     refused(c.put("/alarmed", "1", None).await, "etcdserver: mvcc: database space exceeded")?;
-    eq!(c.alarm(AlarmAction::Get, AlarmType::None, None).await.told()?.alarms().len(), 1);
-    c.alarm(AlarmAction::Deactivate, AlarmType::Nospace, options()).await.told()?;
+    eq!(c.alarm(AlarmAction::Get, AlarmType::None, None).await.or_fail()?.alarms().len(), 1);
+    c.alarm(AlarmAction::Deactivate, AlarmType::Nospace, options()).await.or_fail()?;
     put(&mut c, "/alarmed", "2").await?;
-    c.hash().await.told()?;
-    c.hash_kv(0).await.told()?;
-    c.defragment().await.told()?;
+    c.hash().await.or_fail()?;
+    c.hash_kv(0).await.or_fail()?;
+    c.defragment().await.or_fail()?;
     Ok(())
 }
 
-/// A watch that its program resumes: at another member, at the last revision + 1.
+/// Kills the member that serves a watch, and resumes the watch on another member at the last seen
+/// revision + 1.
 async fn resumption(endpoints: Vec<String>, folder: String) -> Outcome {
-    let mut writer = Client::connect(&endpoints, Some(options())).await.told()?;
+    let mut writer = Client::connect(&endpoints, Some(options())).await.or_fail()?;
     let last = endpoints.len() - 1;
     let mut seen: Vec<String> = Vec::new();
     let mut at = put(&mut writer, "/resume", "0").await?;
-    let mut member = Client::connect([&endpoints[last]], Some(options())).await.told()?;
+    let mut member = Client::connect([&endpoints[last]], Some(options())).await.or_fail()?;
     let from = |at: i64| Some(WatchOptions::new().with_start_revision(at + 1));
-    let mut stream = member.watch("/resume", from(at)).await.told()?;
+    let mut stream = member.watch("/resume", from(at)).await.or_fail()?;
     for i in 1..=5 {
         put(&mut writer, "/resume", &i.to_string()).await?;
     }
     while seen.len() < 5 {
         for event in next(&mut stream).await?.events() {
-            let kv = event.kv().told()?;
+            let kv = event.kv().or_fail()?;
             at = kv.mod_revision();
             seen.push(String::from_utf8_lossy(kv.value()).into_owned());
         }
@@ -345,23 +348,23 @@ async fn resumption(endpoints: Vec<String>, folder: String) -> Outcome {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
-    // The broken stream tells of its end rather than staying silent.
+    // The broken stream must return an error rather than hang.
     eq!(next(&mut stream).await.is_err(), true);
     let limit = Instant::now() + Duration::from_secs(20);
     let mut stream = loop {
-        let mut anew = Client::connect([&endpoints[0]], Some(options())).await.told()?;
-        match anew.watch("/resume", from(at)).await {
+        let mut reconnected = Client::connect([&endpoints[0]], Some(options())).await.or_fail()?;
+        match reconnected.watch("/resume", from(at)).await {
             Ok(stream) => break stream,
             Err(error) => eq!((Instant::now() < limit, error.to_string()), (true, error.to_string())),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
     seen.extend(values(&mut stream, 5).await?);
-    // A put whose answer was lost with its member may have been done twice.
+    // A put whose response was lost in the kill may have been applied twice.
     seen.dedup();
     let wanted: Vec<String> = (1..=10).map(|i| i.to_string()).collect();
     eq!(seen, wanted);
-    // The next step dials all members.
+    // Wait for the killed member to restart, because the next step connects to all members.
     while let Err(error) = member.get("/resume", None).await {
         eq!((Instant::now() < limit, error.to_string()), (true, error.to_string()));
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -370,54 +373,54 @@ async fn resumption(endpoints: Vec<String>, folder: String) -> Outcome {
 }
 
 async fn auth(mut c: Client, endpoints: Vec<String>) -> Outcome {
-    c.user_add("root", "r", None).await.told()?;
-    c.role_add("root").await.told()?;
-    c.user_grant_role("root", "root").await.told()?;
-    c.user_add("u", "p", None).await.told()?;
-    c.role_add("r").await.told()?;
-    c.role_grant_permission("r", Permission::read_write("/u/").with_prefix()).await.told()?;
-    c.user_grant_role("u", "r").await.told()?;
-    eq!(c.user_get("u").await.told()?.roles(), ["r"]);
-    eq!(c.role_get("r").await.told()?.permissions().len(), 1);
-    eq!(c.user_list().await.told()?.users(), ["root", "u"]);
+    c.user_add("root", "r", None).await.or_fail()?;
+    c.role_add("root").await.or_fail()?;
+    c.user_grant_role("root", "root").await.or_fail()?;
+    c.user_add("u", "p", None).await.or_fail()?;
+    c.role_add("r").await.or_fail()?;
+    c.role_grant_permission("r", Permission::read_write("/u/").with_prefix()).await.or_fail()?;
+    c.user_grant_role("u", "r").await.or_fail()?;
+    eq!(c.user_get("u").await.or_fail()?.roles(), ["r"]);
+    eq!(c.role_get("r").await.or_fail()?.permissions().len(), 1);
+    eq!(c.user_list().await.or_fail()?.users(), ["root", "u"]);
     refused(c.role_add("r").await, "etcdserver: role name already exists")?;
-    c.auth_enable().await.told()?;
+    c.auth_enable().await.or_fail()?;
     let login = |name: &str, password: &str| {
         let options = options().with_user(name, password);
         let endpoints = endpoints.clone();
         async move { Client::connect(&endpoints, Some(options)).await }
     };
-    let mut root = login("root", "r").await.told()?;
+    let mut root = login("root", "r").await.or_fail()?;
     let outcome = async {
         refused(c.get("/a", None).await, "etcdserver: user name is empty")?;
         refused(login("u", "no").await, "authentication failed, invalid user ID or password")?;
-        let mut u = login("u", "p").await.told()?;
+        let mut u = login("u", "p").await.or_fail()?;
         put(&mut u, "/u/1", "mine").await?;
         eq!(get(&mut u, "/u/1").await?, Some("mine".to_string()));
         refused(u.put("/a", "no", None).await, "etcdserver: permission denied")?;
         let hidden = Txn::new().and_then([TxnOp::txn(Txn::new().and_then([TxnOp::get("/a", None)]))]);
         refused(u.txn(hidden).await, "etcdserver: permission denied")?;
         refused(u.user_list().await, "etcdserver: permission denied")?;
-        let mut stream = u.watch("/u/", Some(WatchOptions::new().with_prefix())).await.told()?;
+        let mut stream = u.watch("/u/", Some(WatchOptions::new().with_prefix())).await.or_fail()?;
         eq!(next(&mut stream).await?.created(), true);
         put(&mut root, "/u/2", "seen").await?;
         eq!(values(&mut stream, 1).await?, ["seen"]);
-        let held = u.lock("/u/lock", None).await.told()?;
-        u.unlock(held.key()).await.told()?;
+        let held = u.lock("/u/lock", None).await.or_fail()?;
+        u.unlock(held.key()).await.or_fail()?;
         refused(u.lock("/other", None).await, "etcdserver: permission denied")?;
-        root.user_change_password("u", "q").await.told()?;
-        let mut u = login("u", "q").await.told()?;
+        root.user_change_password("u", "q").await.or_fail()?;
+        let mut u = login("u", "q").await.or_fail()?;
         root.role_revoke_permission("r", "/u/", Some(RoleRevokePermissionOptions::new().with_prefix()))
             .await
-            .told()?;
+            .or_fail()?;
         refused(u.get("/u/1", None).await, "etcdserver: permission denied")?;
-        root.user_revoke_role("u", "r").await.told()?;
-        root.role_delete("r").await.told()?;
-        root.user_delete("u").await.told()?;
+        root.user_revoke_role("u", "r").await.or_fail()?;
+        root.role_delete("r").await.or_fail()?;
+        root.user_delete("u").await.or_fail()?;
         Ok(())
     }
     .await;
-    root.auth_disable().await.told()?;
+    root.auth_disable().await.or_fail()?;
     eq!(get(&mut c, "/a").await?, Some("2".to_string()));
     outcome
 }
@@ -449,9 +452,9 @@ async fn main() {
     std::process::exit(if steps.failed > 0 { 1 } else { 0 });
 }
 
-/// With TLS where lib.sh names an authority.
+/// Returns the connection options, with TLS if lib.sh has set `CA` to a CA certificate file.
 fn options() -> ConnectOptions {
     let Ok(path) = std::env::var("CA") else { return ConnectOptions::new() };
-    let authority = Certificate::from_pem(std::fs::read(path).expect("lib.sh has written it"));
-    ConnectOptions::new().with_tls(TlsOptions::new().ca_certificate(authority))
+    let ca = Certificate::from_pem(std::fs::read(path).expect("lib.sh has written it"));
+    ConnectOptions::new().with_tls(TlsOptions::new().ca_certificate(ca))
 }

@@ -1,4 +1,4 @@
-//! Three members as processes of this program: killed, started again, watched for their memory.
+//! Runs three members as child processes, kills and restarts them, and samples their memory use.
 
 use super::messages::*;
 use std::fs::File;
@@ -55,13 +55,13 @@ impl Cluster {
         format!("127.0.0.1:{}", self.ports[n % COUNT])
     }
 
-    /// The member that says it leads, waiting for one.
+    /// Waits until a member reports itself as the leader, and returns its index.
     pub async fn leader(&self) -> usize {
         let limit = Instant::now() + Duration::from_secs(30);
         loop {
             for n in 0..COUNT {
-                let answer = call(&channel(&self.address(n)), STATUS, StatusQuestion {}, 2).await;
-                if let Ok(StatusAnswer { header: Some(header), leader }) = answer
+                let response = call(&channel(&self.address(n)), STATUS, StatusRequest {}, 2).await;
+                if let Ok(StatusResponse { header: Some(header), leader }) = response
                     && leader != 0
                     && header.member_id == leader
                 {
@@ -73,7 +73,7 @@ impl Cluster {
         }
     }
 
-    /// kill -9, and the same member again on its data a second later.
+    /// Kills member `n` with SIGKILL, and restarts it on its data directory one second later.
     pub async fn kill_and_restart(&self, n: usize) {
         {
             let mut members = self.members.lock().unwrap();
@@ -85,7 +85,7 @@ impl Cluster {
         self.members.lock().unwrap()[n] = child;
     }
 
-    /// Resident bytes of every member now; the largest of each are kept.
+    /// Returns each member's current RSS in bytes, and updates the recorded peaks.
     pub fn sample(&self) -> Vec<u64> {
         let now: Vec<u64> = self.members.lock().unwrap().iter().map(|m| rss(m.id())).collect();
         for (max, now) in self.rss_max.lock().unwrap().iter_mut().zip(&now) {

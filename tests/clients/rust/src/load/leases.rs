@@ -1,9 +1,9 @@
-//! A hundred thousand leases, kept alive over changes of the leader, then let go.
+//! Keeps 100,000 leases alive across leader changes, then lets them expire and checks the timing.
 //!
-//! Early: an answer to a keepalive that says the lease is gone, or a lease that is absent from the
-//! list sooner than its time to live after the send of its last answered keepalive (the server
-//! heard that one later still). Late: one that is there longer than `--bound` seconds after the
-//! last keepalive's answer and its time to live.
+//! A lease expired early if a keep-alive response reports it as gone, or if it disappears from the
+//! lease list less than one TTL after its last acknowledged keep-alive was sent (the server
+//! received that keep-alive even later). A lease expired late if it still exists one TTL plus
+//! `--bound` seconds after the last keep-alive response.
 
 use super::Options;
 use super::cluster::{Cluster, mib};
@@ -14,12 +14,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Ids from here on.
+/// The first lease ID. Lease `i` has the ID `FIRST + i`.
 const FIRST: i64 = 1_000_000;
 
 #[derive(Clone, Copy)]
 struct Kept {
-    /// When the last keepalive (or the grant) that was answered had been sent, and was answered.
+    /// When the last acknowledged keep-alive or grant was sent. `answered` is when its response
+    /// arrived.
     sent: Instant,
     answered: Instant,
 }
@@ -27,7 +28,7 @@ struct Kept {
 struct Shared {
     kept: Mutex<Vec<Option<Kept>>>,
     early: AtomicU64,
-    answers: AtomicU64,
+    responses: AtomicU64,
     reopened: AtomicU64,
     stop: AtomicBool,
 }
@@ -38,13 +39,14 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let connections = options.number("connections", 30) as usize;
     let kills = options.number("kills", 2);
     let seconds = options.number("seconds", ttl + 10);
-    // etcd and Quorate end a thousand leases a second: so many at once need their time.
+    // etcd and Quorate revoke 1,000 expired leases per second, so the default limit grows with the
+    // number of leases.
     let bound = options.number("bound", count as u64 / 800 + 5);
     cluster.leader().await;
     let shared = Arc::new(Shared {
         kept: Mutex::new(vec![None; count]),
         early: AtomicU64::new(0),
-        answers: AtomicU64::new(0),
+        responses: AtomicU64::new(0),
         reopened: AtomicU64::new(0),
         stop: AtomicBool::new(false),
     });
@@ -54,7 +56,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let mut keepers = Vec::new();
     for s in 0..connections {
         let (cluster, shared) = (cluster.clone(), shared.clone());
-        keepers.push(tokio::spawn(keeping(cluster, shared, s, connections, count, ttl)));
+        keepers.push(tokio::spawn(run_keep_alives(cluster, shared, s, connections, count, ttl)));
     }
     let next = Arc::new(AtomicU64::new(0));
     let mut granters = Vec::new();
@@ -69,14 +71,15 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
                 let mut tries = 0;
                 loop {
                     let sent = Instant::now();
-                    let question = Grant { ttl: ttl as i64, id: FIRST + i as i64 };
-                    match call::<_, Granted>(&to, GRANT, question, 10).await {
+                    let request = Grant { ttl: ttl as i64, id: FIRST + i as i64 };
+                    match call::<_, Granted>(&to, GRANT, request, 10).await {
                         Ok(granted) => {
                             assert_eq!((granted.id, granted.ttl), (FIRST + i as i64, ttl as i64));
                             shared.kept.lock().unwrap()[i] = Some(Kept { sent, answered: Instant::now() });
                             break;
                         }
-                        // A grant whose answer was lost exists already when it is asked for again.
+                        // If the response to an earlier attempt was lost, the retry finds that the
+                        // lease already exists.
                         Err(status) if status.code() == tonic::Code::FailedPrecondition && tries > 0 => {
                             shared.kept.lock().unwrap()[i] = Some(Kept { sent, answered: Instant::now() });
                             break;
@@ -98,8 +101,9 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     println!("{count} leases of {ttl} s granted in {:.1} s ({:.0} a second); RSS idle {}, now {}",
         granted.as_secs_f64(), count as f64 / granted.as_secs_f64(), mib(&idle), mib(&cluster.sample()));
 
-    // Longer than the time to live: a lease whose keepalives did not count would be gone.
-    let (asked, since) = (shared.answers.load(Ordering::Relaxed), Instant::now());
+    // By default this phase lasts longer than the TTL, so a lease would expire if its keep-alives
+    // had no effect.
+    let (asked, since) = (shared.responses.load(Ordering::Relaxed), Instant::now());
     for k in 1..=kills {
         let at = since + Duration::from_millis(seconds * 1000 * k / (kills + 1));
         while Instant::now() < at {
@@ -114,7 +118,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
         cluster.sample();
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    let rate = (shared.answers.load(Ordering::Relaxed) - asked) as f64 / since.elapsed().as_secs_f64();
+    let rate = (shared.responses.load(Ordering::Relaxed) - asked) as f64 / since.elapsed().as_secs_f64();
     let (there, _) = list(&cluster).await;
     let alive = there.len();
     shared.stop.store(true, Ordering::Relaxed);
@@ -125,7 +129,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     println!("kept for {seconds} s over {kills} kills: {rate:.0} keepalives answered a second, {} streams opened anew; {alive} of {count} leases alive at the end",
         shared.reopened.load(Ordering::Relaxed));
 
-    // From here on nobody keeps them.
+    // The keep-alives have stopped. Poll the lease list until all leases have expired.
     let kept: Vec<Kept> = shared.kept.lock().unwrap().iter().map(|kept| kept.expect("all were granted")).collect();
     let ttl = Duration::from_secs(ttl);
     let mut open: BTreeSet<usize> = (0..count).collect();
@@ -142,7 +146,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
             if answered < kept[i].sent + ttl {
                 soon += 1;
             }
-            // It was there at the question before this one, at the latest.
+            // The lease still existed at the previous poll, so this overestimates its lateness by
+            // up to one poll interval.
             late = late.max(asked.saturating_duration_since(kept[i].answered + ttl));
         }
         if open.len() * 2 <= count {
@@ -161,67 +166,67 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     early == 0 && open.is_empty() && late <= Duration::from_secs(bound)
 }
 
-/// The ids of all leases, and when they were told.
+/// Returns the IDs of all leases, and the time at which the response arrived.
 async fn list(cluster: &Cluster) -> (BTreeSet<i64>, Instant) {
     let limit = Instant::now() + Duration::from_secs(30);
     loop {
         let to = channel(&cluster.address(cluster.leader().await));
-        match call::<_, LeasesAnswer>(&to, LEASES, LeasesQuestion {}, 15).await {
-            Ok(answer) => return (answer.leases.into_iter().map(|lease| lease.id).collect(), Instant::now()),
+        match call::<_, LeasesResponse>(&to, LEASES, LeasesRequest {}, 15).await {
+            Ok(response) => return (response.leases.into_iter().map(|lease| lease.id).collect(), Instant::now()),
             Err(status) => assert!(Instant::now() < limit, "no list of leases: {status}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Keeps every `step`-th lease from `s` on alive: one keepalive each third of its time to live.
-async fn keeping(cluster: Arc<Cluster>, shared: Arc<Shared>, s: usize, step: usize, count: usize, ttl: u64) {
+/// Sends keep-alives for leases `s`, `s + step`, `s + 2 * step` and so on, three times per TTL.
+async fn run_keep_alives(cluster: Arc<Cluster>, shared: Arc<Shared>, s: usize, step: usize, count: usize, ttl: u64) {
     let mine: Vec<usize> = (s..count).step_by(step).collect();
     let mut member = s;
     while !shared.stop.load(Ordering::Relaxed) {
         let to = channel(&cluster.address(member));
         member += 1;
-        let (questions, receiver) = mpsc::channel::<KeepAlive>(256);
-        let Ok(mut answers) = stream::<_, KeptAlive>(&to, KEEP_ALIVE, receiver).await else {
+        let (requests, receiver) = mpsc::channel::<KeepAlive>(256);
+        let Ok(mut responses) = stream::<_, KeptAlive>(&to, KEEP_ALIVE, receiver).await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
         let sent: Arc<Mutex<Vec<Option<Instant>>>> = Arc::new(Mutex::new(vec![None; mine.len()]));
-        let asking = tokio::spawn({
+        let sender = tokio::spawn({
             let (sent, shared, mine) = (sent.clone(), shared.clone(), mine.clone());
             async move {
                 let round = Duration::from_millis(ttl * 1000 / 3);
-                let mut turn = Instant::now();
+                let mut round_start = Instant::now();
                 loop {
                     for (at, &i) in mine.iter().enumerate() {
-                        // A slice every so many, so that the load is level over the round.
+                        // Pause after every 50 leases, to spread the load evenly over the round.
                         if at % 50 == 0 {
-                            let due = turn + round.mul_f64(at as f64 / mine.len() as f64);
+                            let due = round_start + round.mul_f64(at as f64 / mine.len() as f64);
                             tokio::time::sleep_until(due.into()).await;
                         }
                         if shared.kept.lock().unwrap()[i].is_none() {
                             continue;
                         }
                         sent.lock().unwrap()[at] = Some(Instant::now());
-                        if questions.send(KeepAlive { id: FIRST + i as i64 }).await.is_err() {
+                        if requests.send(KeepAlive { id: FIRST + i as i64 }).await.is_err() {
                             return;
                         }
                     }
-                    turn += round;
+                    round_start += round;
                 }
             }
         });
         loop {
-            match tokio::time::timeout(Duration::from_millis(500), answers.message()).await {
+            match tokio::time::timeout(Duration::from_millis(500), responses.message()).await {
                 _ if shared.stop.load(Ordering::Relaxed) => break,
                 Err(_) => continue,
-                Ok(Ok(Some(answer))) => {
-                    let i = (answer.id - FIRST) as usize;
-                    if answer.ttl <= 0 {
+                Ok(Ok(Some(response))) => {
+                    let i = (response.id - FIRST) as usize;
+                    if response.ttl <= 0 {
                         shared.early.fetch_add(1, Ordering::Relaxed);
                         continue;
                     }
-                    shared.answers.fetch_add(1, Ordering::Relaxed);
+                    shared.responses.fetch_add(1, Ordering::Relaxed);
                     if let Some(sent) = sent.lock().unwrap()[i / step] {
                         shared.kept.lock().unwrap()[i] = Some(Kept { sent, answered: Instant::now() });
                     }
@@ -229,7 +234,7 @@ async fn keeping(cluster: Arc<Cluster>, shared: Arc<Shared>, s: usize, step: usi
                 Ok(_) => break,
             }
         }
-        asking.abort();
+        sender.abort();
         if !shared.stop.load(Ordering::Relaxed) {
             shared.reopened.fetch_add(1, Ordering::Relaxed);
         }

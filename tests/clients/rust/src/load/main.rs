@@ -1,11 +1,15 @@
-//! Watchers and leases by the ten thousand on three members whose leader is killed.
+//! Load test with tens of thousands of watchers or leases, on a three-member cluster whose leader
+//! is killed repeatedly.
 //!
-//!   load watch  --server BIN [--rate 3000] [--seconds 30] [--watchers 10000] [--prefixes 1000]
-//!               [--connections 30] [--kills 3]
-//!   load leases --server BIN [--count 100000] [--ttl 60] [--connections 30] [--kills 2]
+//! ```text
+//! load watch  --server BIN [--rate 3000] [--seconds 30] [--watchers 10000] [--prefixes 1000]
+//!             [--connections 30] [--kills 3]
+//! load leases --server BIN [--count 100000] [--ttl 60] [--connections 30] [--kills 2]
+//! ```
 //!
-//! It starts the members itself on 127.0.0.1, prints what it saw and ends with a non-zero status
-//! when an event was lost, told twice, split or out of order, or a lease ended early or late.
+//! The program starts the members on 127.0.0.1 and prints its measurements. It exits with a
+//! non-zero status if an event was lost, duplicated or reordered, if a revision was split across
+//! responses, or if a lease expired early or late.
 
 mod cluster;
 mod leases;
@@ -34,7 +38,7 @@ fn main() {
     let server = PathBuf::from(options.0.get("server").expect("--server BIN is needed"));
     let folder = std::env::temp_dir().join(format!("quorate-load-{}", std::process::id()));
     std::fs::create_dir_all(&folder).expect("the temporary folder takes another one");
-    // One thread: the servers need the other core.
+    // Use one worker thread, to leave the other core to the servers.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()

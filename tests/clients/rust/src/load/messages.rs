@@ -1,7 +1,7 @@
-//! The few messages of etcd's protocol that the load needs, and calls over one channel.
+//! The few etcd protocol messages that the load test needs, and helpers for calls on a channel.
 //!
-//! By hand and not from `.proto` files: a watcher is to see what came on the wire, message by
-//! message, with no library's buffering in between.
+//! The messages are defined here instead of being generated from `.proto` files, so that a watcher
+//! sees each message as it arrived on the wire, without a client library's buffering.
 
 use http::uri::PathAndQuery;
 use std::time::Duration;
@@ -59,12 +59,12 @@ messages! {
     Txn {
         #[prost(message, repeated, tag = "2")] success: Vec<Op>,
     }
-    // What Txn, Put and others answer, as far as it matters here.
+    // The header of a Txn, Put or other write response. The other fields are not needed.
     Written {
         #[prost(message, optional, tag = "1")] header: Option<Header>,
     }
-    StatusQuestion {}
-    StatusAnswer {
+    StatusRequest {}
+    StatusResponse {
         #[prost(message, optional, tag = "1")] header: Option<Header>,
         #[prost(uint64, tag = "4")] leader: u64,
     }
@@ -83,11 +83,11 @@ messages! {
         #[prost(int64, tag = "2")] id: i64,
         #[prost(int64, tag = "3")] ttl: i64,
     }
-    LeasesQuestion {}
+    LeasesRequest {}
     LeaseId {
         #[prost(int64, tag = "1")] id: i64,
     }
-    LeasesAnswer {
+    LeasesResponse {
         #[prost(message, repeated, tag = "2")] leases: Vec<LeaseId>,
     }
 }
@@ -99,7 +99,7 @@ pub const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 pub const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 
-/// A channel of its own connection, made when it is first needed.
+/// Returns a channel with its own connection, which is opened on first use.
 pub fn channel(address: &str) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
         .expect("an address of this program's own making")
@@ -110,7 +110,7 @@ pub fn channel(address: &str) -> Channel {
         .connect_lazy()
 }
 
-pub async fn call<Q, A>(to: &Channel, path: &'static str, question: Q, seconds: u64) -> Result<A, Status>
+pub async fn call<Q, A>(to: &Channel, path: &'static str, request: Q, seconds: u64) -> Result<A, Status>
 where
     Q: prost::Message + 'static,
     A: prost::Message + Default + 'static,
@@ -119,10 +119,10 @@ where
     let asked = async {
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let codec: ProstCodec<Q, A> = ProstCodec::default();
-        grpc.unary(Request::new(question), PathAndQuery::from_static(path), codec).await
+        grpc.unary(Request::new(request), PathAndQuery::from_static(path), codec).await
     };
     match tokio::time::timeout(Duration::from_secs(seconds), asked).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer")),
     }
 }
@@ -130,7 +130,7 @@ where
 pub async fn stream<Q, A>(
     to: &Channel,
     path: &'static str,
-    questions: tokio::sync::mpsc::Receiver<Q>,
+    requests: tokio::sync::mpsc::Receiver<Q>,
 ) -> Result<Streaming<A>, Status>
 where
     Q: prost::Message + 'static,
@@ -139,10 +139,10 @@ where
     let mut grpc = tonic::client::Grpc::new(to.clone()).max_decoding_message_size(64 << 20);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let codec: ProstCodec<Q, A> = ProstCodec::default();
-    let request = Request::new(ReceiverStream::new(questions));
+    let request = Request::new(ReceiverStream::new(requests));
     let asked = grpc.streaming(request, PathAndQuery::from_static(path), codec);
     match tokio::time::timeout(Duration::from_secs(5), asked).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no stream")),
     }
 }

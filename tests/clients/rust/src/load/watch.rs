@@ -1,9 +1,9 @@
-//! Watchers of prefixes under a steady rate of writes, with kills of the leader in between.
+//! Runs prefix watchers under a steady write rate, while the leader is killed repeatedly.
 //!
-//! Every watcher keeps the revisions and keys it was told. What it should have been told is what
-//! one more watcher reads from the history when all is over; and that history must hold every
-//! write that was acknowledged. A stream that breaks is opened at the next member, each of its
-//! watchers at the last revision it saw + 1.
+//! Each watcher records the revisions and keys that it receives. At the end, one more watcher reads
+//! the whole history, which must contain every acknowledged write and must match what each watcher
+//! received. A broken stream is reopened on the next member, and each of its watchers resumes at
+//! its last seen revision + 1.
 
 use super::Options;
 use super::cluster::{Cluster, mib};
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// One event: its revision, and what is after the prefix in its key.
+/// An event's revision and the last byte of its key, which follows the prefix.
 type Seen = (i64, u8);
 
 #[derive(Default)]
@@ -26,12 +26,15 @@ struct Counts {
     refused: AtomicU64,
     resumed: AtomicU64,
     created: AtomicU64,
-    /// Delivery times by bits of their microseconds.
+    /// Histogram of delivery latencies. Bucket `n` counts the latencies whose value in microseconds
+    /// has `n` significant bits.
     delays: Mutex<[u64; 32]>,
 }
 
-/// Keys end in one of these; the last one is each prefix's end.
+/// The key suffixes that the writers use under each prefix.
 const ENDS: [u8; 3] = [b'a', b'b', b'c'];
+/// The suffix of the final key under each prefix, which tells a watcher that it has received
+/// everything.
 const LAST: u8 = b'z';
 
 fn prefix(p: u64) -> Vec<u8> {
@@ -56,7 +59,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let stop = Arc::new(AtomicBool::new(false));
     let epoch = Instant::now();
 
-    // A first write, so that every watcher has a revision to start after.
+    // Write once first, so that the watchers have a revision to start after.
     let first: Written = loop {
         let op = put(prefixes, b'a', "0");
         match call(&channel(&cluster.address(0)), TXN, Txn { success: vec![op] }, 5).await {
@@ -70,7 +73,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     for s in 0..connections {
         let mine: Vec<u64> = (0..watchers).filter(|w| w % connections == s).map(|w| w % prefixes).collect();
         let (cluster, counts, stop) = (cluster.clone(), counts.clone(), stop.clone());
-        streams.push(tokio::spawn(watching(cluster, s as usize, mine, base, counts, stop, epoch)));
+        streams.push(tokio::spawn(run_watchers(cluster, s as usize, mine, base, counts, stop, epoch)));
     }
     let limit = Instant::now() + Duration::from_secs(60);
     while counts.created.load(Ordering::Relaxed) < watchers {
@@ -81,7 +84,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     println!("{watchers} watchers on {prefixes} prefixes over {connections} connections after {:.1} s; RSS {}",
         epoch.elapsed().as_secs_f64(), mib(&idle));
 
-    // Writers: txns of three puts, two under one prefix and one under another, at a steady rate.
+    // The writers send txns at a steady rate. Each txn puts two keys under one prefix and one key
+    // under another.
     let begun = Instant::now();
     let txns = rate * seconds / 3;
     let slot = Arc::new(AtomicU64::new(0));
@@ -90,7 +94,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let mut writers = Vec::new();
     for w in 0..96usize {
         let (slot, failures, acknowledged) = (slot.clone(), failures.clone(), acknowledged.clone());
-        // Its own member, and the others for when that one is dead.
+        // Each writer prefers one member, and falls back to the others when that member is down.
         let members: Vec<_> = (0..3).map(|n| channel(&cluster.address(w + n))).collect();
         writers.push(tokio::spawn(async move {
             loop {
@@ -100,7 +104,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
                 }
                 let due = begun + Duration::from_micros(i * 3_000_000 / rate);
                 tokio::time::sleep_until(due.into()).await;
-                // A fixed walk over the prefixes; every one is written equally often.
+                // Visit the prefixes in a fixed order that writes each prefix equally often.
                 let (p, q) = (i * 7 % prefixes, (i * 11 + 1) % prefixes);
                 let sent = format!("{}", epoch.elapsed().as_micros());
                 let mut ops = vec![put(p, ENDS[0], &sent), put(p, ENDS[1], &sent)];
@@ -114,7 +118,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
                             acknowledged.lock().unwrap().push((header.revision, count));
                             break;
                         }
-                        // It may have been done all the same: watchers are held to the history.
+                        // The failed txn may still have been applied. That is harmless, because the
+                        // watchers are checked against the history.
                         _ => {
                             failures.fetch_add(1, Ordering::Relaxed);
                             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -152,7 +157,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let delivered = counts.deliveries.load(Ordering::Relaxed);
     killer.await.expect("it does not panic");
 
-    // The end of every prefix, in as many tries as it takes.
+    // Write the final key of every prefix, retrying on failure.
     for p in (0..prefixes).step_by(100) {
         let ops: Vec<Op> = (p..(p + 100).min(prefixes)).map(|p| put(p, LAST, "0")).collect();
         let mut n = 0;
@@ -170,9 +175,9 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let history = oracle(&cluster, base, prefixes).await;
     stop.store(true, Ordering::Relaxed);
     let _ = sampler.await;
-    let mut told: Vec<(u64, Vec<Seen>)> = Vec::new();
+    let mut received: Vec<(u64, Vec<Seen>)> = Vec::new();
     for stream in streams {
-        told.extend(stream.await.expect("a stream's task does not panic"));
+        received.extend(stream.await.expect("a stream's task does not panic"));
     }
 
     let acknowledged = acknowledged.lock().unwrap();
@@ -190,17 +195,18 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     println!("RSS of the members: idle {}, largest {}", mib(&idle), mib(&cluster.rss_max()));
 
     let missing = acknowledged.iter().filter(|(revision, count)| history.by_revision.get(revision) != Some(count)).count();
-    let verdict = judge(&told, &history.by_prefix);
+    let verdict = check_deliveries(&received, &history.by_prefix);
     let split = counts.split.load(Ordering::Relaxed);
     println!("lost {}, told twice {}, out of order {}, split {split}, acknowledged but not in the history {missing}",
         verdict.lost, verdict.twice, verdict.disordered);
-    told.len() as u64 == watchers
+    received.len() as u64 == watchers
         && verdict.lost + verdict.twice + verdict.disordered + split + missing as u64 == 0
         && counts.refused.load(Ordering::Relaxed) == 0
 }
 
-/// One stream and its watchers, until `stop`: what each was told comes back.
-async fn watching(
+/// Runs the watchers of one stream until `stop` is set. Returns each watcher's prefix and the
+/// events that it received.
+async fn run_watchers(
     cluster: Arc<Cluster>,
     s: usize,
     prefixes: Vec<u64>,
@@ -209,7 +215,7 @@ async fn watching(
     stop: Arc<AtomicBool>,
     epoch: Instant,
 ) -> Vec<(u64, Vec<Seen>)> {
-    let mut told: Vec<Vec<Seen>> = vec![Vec::new(); prefixes.len()];
+    let mut received: Vec<Vec<Seen>> = vec![Vec::new(); prefixes.len()];
     let mut created = vec![false; prefixes.len()];
     let mut complete = vec![false; prefixes.len()];
     let mut member = s;
@@ -217,9 +223,9 @@ async fn watching(
     while !stop.load(Ordering::Relaxed) {
         let to = channel(&cluster.address(member));
         member += 1;
-        let (questions, receiver) = mpsc::channel(64);
-        let mut answers = match stream::<WatchRequest, WatchResponse>(&to, WATCH, receiver).await {
-            Ok(answers) => answers,
+        let (requests, receiver) = mpsc::channel(64);
+        let mut responses = match stream::<WatchRequest, WatchResponse>(&to, WATCH, receiver).await {
+            Ok(responses) => responses,
             Err(_) => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
@@ -229,26 +235,28 @@ async fn watching(
         if opened > 1 {
             counts.resumed.fetch_add(1, Ordering::Relaxed);
         }
-        let creates: Vec<WatchRequest> = prefixes.iter().zip(&told).enumerate().map(|(i, (&p, told))| {
+        let creates: Vec<WatchRequest> = prefixes.iter().zip(&received).enumerate().map(|(i, (&p, received))| {
             let key = prefix(p);
             let mut range_end = key.clone();
             *range_end.last_mut().expect("no prefix is empty") += 1;
-            let start_revision = told.last().map_or(base, |(revision, _)| *revision) + 1;
+            let start_revision = received.last().map_or(base, |(revision, _)| *revision) + 1;
             WatchRequest { create: Some(WatchCreate { key, range_end, start_revision, watch_id: i as i64 + 1 }) }
         }).collect();
-        // Sent by a task of its own: the server may have answers to give before all are asked.
-        let asking = tokio::spawn(async move {
+        // Send from a separate task, because the responses may need to be read before all requests
+        // can be sent.
+        let sender = tokio::spawn(async move {
             for create in creates {
-                if questions.send(create).await.is_err() {
+                if requests.send(create).await.is_err() {
                     return None;
                 }
             }
-            Some(questions)
+            Some(requests)
         });
-        // The last revision of the message before, by watcher and stream.
+        // The revision of each watcher's last event on this stream, for detecting a revision that
+        // is split across messages.
         let mut before = vec![0i64; prefixes.len()];
         loop {
-            let message = match tokio::time::timeout(Duration::from_millis(500), answers.message()).await {
+            let message = match tokio::time::timeout(Duration::from_millis(500), responses.message()).await {
                 Err(_) if stop.load(Ordering::Relaxed) => break,
                 Err(_) => continue,
                 Ok(Ok(Some(message))) => message,
@@ -288,12 +296,12 @@ async fn watching(
                 } else if let Some(sent) = std::str::from_utf8(&kv.value).ok().and_then(|t| t.parse::<u64>().ok()) {
                     delays[(64 - now.saturating_sub(sent).leading_zeros() as usize).min(31)] += 1;
                 }
-                told[i].push((kv.mod_revision, end));
+                received[i].push((kv.mod_revision, end));
             }
         }
-        asking.abort();
+        sender.abort();
     }
-    prefixes.into_iter().zip(told).collect()
+    prefixes.into_iter().zip(received).collect()
 }
 
 struct History {
@@ -301,17 +309,18 @@ struct History {
     by_revision: BTreeMap<i64, usize>,
 }
 
-/// The whole history, read by one watcher from the first revision on.
+/// Reads the whole history after revision `base` with one watcher, as the reference for the other
+/// watchers.
 async fn oracle(cluster: &Cluster, base: i64, prefixes: u64) -> History {
     let mut history = History { by_prefix: BTreeMap::new(), by_revision: BTreeMap::new() };
-    let (questions, receiver) = mpsc::channel(1);
+    let (requests, receiver) = mpsc::channel(1);
     let to = channel(&cluster.address(cluster.leader().await));
     let create = WatchCreate { key: b"w/".to_vec(), range_end: b"w0".to_vec(), start_revision: base + 1, watch_id: 1 };
-    questions.send(WatchRequest { create: Some(create) }).await.expect("the stream is not open yet");
-    let mut answers = stream::<WatchRequest, WatchResponse>(&to, WATCH, receiver).await.expect("a member serves");
+    requests.send(WatchRequest { create: Some(create) }).await.expect("the stream is not open yet");
+    let mut responses = stream::<WatchRequest, WatchResponse>(&to, WATCH, receiver).await.expect("a member serves");
     let mut ends = 0;
     while ends < prefixes {
-        let message = tokio::time::timeout(Duration::from_secs(30), answers.message()).await;
+        let message = tokio::time::timeout(Duration::from_secs(30), responses.message()).await;
         let message = message.expect("the history comes within 30 s").expect("the stream holds").expect("it does not end");
         for event in message.events {
             let kv = event.kv.expect("every event has a key");
@@ -320,7 +329,8 @@ async fn oracle(cluster: &Cluster, base: i64, prefixes: u64) -> History {
             let end = *kv.key.last().expect("no key is empty");
             history.by_prefix.entry(p).or_default().push((kv.mod_revision, end));
             *history.by_revision.entry(kv.mod_revision).or_default() += 1;
-            // A last write whose answer was lost is written twice.
+            // A final key is written twice if its response was lost, so count only the first
+            // occurrence.
             if end == LAST && history.by_prefix[&p].iter().filter(|seen| seen.1 == LAST).count() == 1 {
                 ends += 1;
             }
@@ -336,14 +346,14 @@ struct Verdict {
     disordered: u64,
 }
 
-fn judge(told: &[(u64, Vec<Seen>)], history: &BTreeMap<u64, Vec<Seen>>) -> Verdict {
+fn check_deliveries(received: &[(u64, Vec<Seen>)], history: &BTreeMap<u64, Vec<Seen>>) -> Verdict {
     let mut verdict = Verdict::default();
     let none = Vec::new();
-    for (p, told) in told {
+    for (p, received) in received {
         let wanted = history.get(p).unwrap_or(&none);
-        verdict.disordered += told.windows(2).filter(|pair| pair[1] < pair[0]).count() as u64;
+        verdict.disordered += received.windows(2).filter(|pair| pair[1] < pair[0]).count() as u64;
         let mut times: BTreeMap<Seen, i64> = BTreeMap::new();
-        for seen in told {
+        for seen in received {
             *times.entry(*seen).or_default() += 1;
         }
         for seen in wanted {
@@ -352,7 +362,7 @@ fn judge(told: &[(u64, Vec<Seen>)], history: &BTreeMap<u64, Vec<Seen>>) -> Verdi
                 _ => verdict.lost += 1,
             }
         }
-        // What is left was told more often than it happened.
+        // Any remaining count is an event that was delivered more often than it occurred.
         verdict.twice += times.values().map(|left| *left as u64).sum::<u64>();
     }
     verdict
