@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=build.rs");
-    // The profile's switch would also enable the standard library's checks of its unsafe code, which
-    // are compiled into every use of a slice or a map.
+    // The profile's `debug-assertions` setting would also enable the standard library's checks of
+    // its unsafe code, which are compiled into every use of a slice or a map.
     if std::env::var("PROFILE")? == "debug" {
         println!("cargo:rustc-cfg=debug_assertions");
     }

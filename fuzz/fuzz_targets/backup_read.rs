@@ -1,5 +1,6 @@
-//! A bbolt file and a file of changes made of arbitrary bytes are read or refused, never a panic, an
-//! endless walk or more memory than a multiple of the file. The harness is `bbolt::fuzz_read`.
+//! Parses arbitrary bytes as a bbolt file and as a backup changes file. The parsers must succeed or
+//! return an error. They must never panic, loop forever, or allocate more than a multiple of the
+//! input size. The harness is `bbolt::fuzz_read`.
 
 #![no_main]
 

@@ -1,5 +1,6 @@
-//! A store file made of arbitrary bytes is opened or refused, never a panic; what verifies clean
-//! goes on as a store. The harness and the form of an input are in `src/btree/harness.rs`.
+//! Opens arbitrary bytes as a store file. Opening must succeed or return an error, and never panic.
+//! A file that passes verification must then work as a store. `src/btree/harness.rs` has the
+//! harness and the input format.
 
 #![no_main]
 

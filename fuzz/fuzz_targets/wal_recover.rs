@@ -1,5 +1,6 @@
-//! A log's directory made of arbitrary bytes is opened or refused, never a panic; what opens
-//! keeps its promises. The harness and the form of an input are in `src/wal/harness.rs`.
+//! Recovers a WAL directory built from arbitrary bytes. Recovery must succeed or return an error,
+//! and never panic. A recovered WAL must satisfy the WAL's invariants. `src/wal/harness.rs` has the
+//! harness and the input format.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Looks for what the tests need. Cargo runs it again when a tool is installed or removed.
+//! Detects the external tools and privileges that tests require. Cargo reruns this script when a
+//! tool is installed or removed.
 
 #![allow(
     clippy::disallowed_methods,
@@ -15,7 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let etcd = variable("QUORATE_ETCD");
     let etcdctl = variable("QUORATE_ETCDCTL").unwrap_or_else(|| "etcdctl".into());
-    // The same places as in tests/differential/servers.rs.
+    // Keep these default paths in sync with tests/differential/servers.rs.
     let defaults = ["/tmp/etcd35/usr/bin/etcd".into(), "etcd".into()];
     let has_etcd_35 = etcd.iter().cloned().chain(defaults).any(is_etcd_35);
     let tools = [
@@ -30,10 +31,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ("nm", find("nm").is_some(), "needs nm (Debian package binutils)"),
         ("openssl", find("openssl").is_some(), "needs openssl (Debian package openssl)"),
     ];
-    // With this variable no test is ignored for lack of a tool: it runs, and fails.
+    // If this variable is set, a test whose tool is missing runs and fails instead of being
+    // ignored.
     let are_required = variable("QUORATE_REQUIRE_EXTERNAL").is_some();
     let tools = tools.map(|(name, is_found, reason)| (name, is_found || are_required, reason));
-    // Installing a package does not provide these, so they are never required.
+    // No package can provide these capabilities, so QUORATE_REQUIRE_EXTERNAL does not apply to
+    // them.
     let machine = [
         ("mount", can_mount(&out), "needs the privilege to mount a tmpfs"),
         ("namespaces", has_namespaces(), "needs unshare, ip and user namespaces"),
@@ -49,14 +52,15 @@ fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
 
-/// Cargo would rerun this script on every build for a path that does not exist.
+/// Makes Cargo rerun this script when `path` changes. Skips a missing path, for which Cargo would
+/// rerun the script on every build.
 fn watch(path: &Path) {
     if path.exists() {
         println!("cargo:rerun-if-changed={}", path.display());
     }
 }
 
-/// Searches `PATH`, unless the name is an absolute path.
+/// Returns the path of `program`. Searches `PATH`, unless `program` is an absolute path.
 fn find(program: impl AsRef<Path>) -> Option<PathBuf> {
     let path = variable("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).filter(|dir| dir.is_absolute());
@@ -74,9 +78,10 @@ fn is_etcd_35(program: OsString) -> bool {
     output.is_some_and(|output| output.stdout.starts_with(b"etcd Version: 3.5."))
 }
 
-/// Tries it in a mount namespace that ends with the command.
+/// Returns whether this user can mount a tmpfs. The trial mount uses a private mount namespace,
+/// which ends with the command.
 fn can_mount(dir: &Path) -> bool {
-    // The answer depends on the user.
+    // The result depends on the user, so rerun this script when `USER` changes.
     variable("USER");
     let mut mount = Command::new("unshare");
     mount.args(["--mount", "mount", "-t", "tmpfs", "quorate-test"]).arg(dir);

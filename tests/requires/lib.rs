@@ -1,15 +1,16 @@
 //! `#[requires(...)]` makes the test runner report a test as ignored, with the reason, on a machine
 //! that lacks something the test needs. A test that returned early would count as passed.
 //!
-//! `build.rs` lists the requirements and looks for them. This is a package of its own so that
-//! installing a tool recompiles only the tests that use the attribute.
+//! `build.rs` lists and detects the requirements. This is a separate package so that installing a
+//! tool recompiles only the tests that use the attribute.
 
 use proc_macro::{TokenStream, TokenTree};
 
 /// Each requirement's name, and the reason to ignore its tests if it is not met.
 const REQUIREMENTS: &[(&str, Option<&str>)] = include!(concat!(env!("OUT_DIR"), "/found.rs"));
 
-/// Goes above `#[test]` or `#[tokio::test]`: `#[requires(etcd, etcdctl)]`.
+/// Ignores the test unless all named requirements are met, as in `#[requires(etcd, etcdctl)]`. Must
+/// be placed above `#[test]` or `#[tokio::test]`.
 #[proc_macro_attribute]
 pub fn requires(names: TokenStream, test: TokenStream) -> TokenStream {
     let prefix = match missing(names, &test) {

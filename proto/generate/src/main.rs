@@ -4,8 +4,9 @@
 //! cargo run --manifest-path proto/generate/Cargo.toml
 //! ```
 //!
-//! Messages are prost's. A service becomes a call of `service!` (`src/api/grpc/mod.rs`). A test of
-//! `src/api/proto.rs` fails while what is generated is older than its sources.
+//! prost generates the messages. Each service becomes an invocation of the `service!` macro
+//! (`src/api/grpc/mod.rs`). A test in `src/api/proto.rs` fails if the generated code is out of
+//! date.
 
 use prost_build::{Config, Method, Service, ServiceGenerator};
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .service_generator(Box::new(Services))
         .out_dir(&out)
         .compile_fds(compiler.file_descriptor_set())?;
-    // What the JSON gateway knows of the messages; it has no use for comments.
+    // The JSON gateway uses these descriptors. It does not need source comments, so omit them.
     let descriptors = compiler.include_source_info(false).encode_file_descriptor_set();
     std::fs::write(out.join("descriptors.bin"), descriptors)?;
 
@@ -61,11 +62,12 @@ impl ServiceGenerator for Services {
 
 fn method(method: &Method) -> String {
     let Method { name, proto_name, input_type, output_type, .. } = method;
-    // It is named from a module further down.
+    // The macro uses the type inside a nested module, so the path must be absolute.
     let output_type = output_type.replace("super::", "crate::api::proto::");
     let sent = match output_type.as_str() {
         _ if !method.client_streaming => String::new(),
-        // The same on the wire, with events that were encoded once for all watchers.
+        // `WatchFrame` has the same wire format, but holds events that were encoded once for all
+        // watchers.
         "WatchResponse" => "as crate::api::wire::WatchFrame".to_string(),
         same => format!("as {same}"),
     };
