@@ -1,7 +1,7 @@
 //! Generates the tables of docs/reference/metrics.md and docs/reference/keyspace-api.md, and checks
 //! that the pages are current. `UPDATE_DOCS=1` rewrites them.
 
-use crate::harness::{Cluster, PATIENCE, http_get, is_quorate, repository};
+use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, is_quorate, repository};
 use crate::keyspaces::ok;
 use quorate::api::rpcs::{self, Access, RPCS};
 use quorate_requires::requires;
@@ -101,7 +101,7 @@ fn exported_metrics() -> BTreeMap<String, Metric> {
     let of_backup = std::fs::read_to_string(cluster.dir.path().join("backup.prom")).expect("read");
 
     // Per-peer series appear with the first round trip between the members.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let of_member = http_get(&member.client(), "/metrics").expect("a response").1;
         let metrics = parse_metrics(&(of_member + &of_backup));

@@ -1,9 +1,9 @@
-//! What one client can do to the others: each attack on a server of its own, with a bystander beside
-//! it that puts, and keeps leases alive. The table says what the bystander noticed, and what memory
-//! the server took.
+//! Tests that one abusive client cannot starve the others. Each attack runs against its own server,
+//! while a bystander client sends puts and keeps leases alive. The test prints a table of the
+//! bystander's latencies and the server's peak memory.
 //!
-//! In the ordinary run the attacks are small and only what does not depend on speed is asserted: no
-//! lease is lost, no put fails, memory stays bounded. The long form, beside etcd if wanted:
+//! By default the attacks are small, and the assertions do not depend on speed: no lease is lost,
+//! no put fails, and memory stays bounded. To run the long form, optionally against etcd:
 //!
 //! ```text
 //! QUORATE_ATTACKS=long cargo test --release --features sim --test it attacks -- --nocapture --test-threads 1
@@ -27,14 +27,14 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// Leases that the bystander keeps.
+/// Number of leases that the bystander keeps alive.
 const LEASES: usize = 8;
 
-/// How much is done.
+/// The size and duration of an attack.
 #[derive(Clone, Copy)]
 struct Scale {
     keys: usize,
-    /// Attackers at once.
+    /// Number of concurrent attacking clients.
     clients: usize,
     watchers: usize,
     seconds: u64,
@@ -59,9 +59,9 @@ const LONG: Scale = Scale {
     is_long: true,
 };
 
-/// What the bystander noticed.
+/// The bystander's put latencies, put errors and number of lost leases.
 #[derive(Debug, Default)]
-struct Seen {
+struct BystanderReport {
     puts: Vec<Duration>,
     failed: Vec<String>,
     lost: usize,
@@ -69,7 +69,7 @@ struct Seen {
 
 fn channel(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("our own address");
-    // Small windows would make the client the one who is slow.
+    // With small flow-control windows, the client would be the bottleneck.
     endpoint
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(8 << 20)
@@ -86,28 +86,28 @@ fn everything() -> pb::RangeRequest {
 
 /// Sends puts and keepalives on separate connections until `stop` is set. Signals `ready` once the leases
 /// are granted, and sends at least one put after that.
-async fn stand_by(address: String, ttl: i64, ready: Sender<()>, stop: Arc<AtomicBool>) -> Seen {
-    let mut seen = Seen::default();
+async fn run_bystander(address: String, ttl: i64, ready: Sender<()>, stop: Arc<AtomicBool>) -> BystanderReport {
+    let mut seen = BystanderReport::default();
     let mut leases = LeaseClient::new(channel(&address));
     let mut ids = Vec::new();
     for _ in 0..LEASES {
         let grant = pb::LeaseGrantRequest { ttl, id: 0 };
         ids.push(leases.lease_grant(grant).await.expect("a lease").into_inner().id);
     }
-    let (ask, asked) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
     let renew = |ids: &[i64]| {
         for &id in ids {
-            // A stream that has ended is told by `lost`.
-            let _ = ask.send(pb::LeaseKeepAliveRequest { id });
+            // A send fails only if the stream has ended, which the `lost` task observes.
+            let _ = sender.send(pb::LeaseKeepAliveRequest { id });
         }
     };
-    // etcd answers nothing, not even that it has heard, before the first request.
+    // etcd does not even send the response headers before the first request.
     renew(&ids);
-    let asked = UnboundedReceiverStream::new(asked);
-    let mut told = leases.lease_keep_alive(asked).await.expect("a stream").into_inner();
+    let requests = UnboundedReceiverStream::new(requests);
+    let mut responses = leases.lease_keep_alive(requests).await.expect("a stream").into_inner();
     let lost = tokio::spawn(async move {
         let mut lost = std::collections::BTreeSet::new();
-        while let Ok(Some(answer)) = told.message().await {
+        while let Ok(Some(answer)) = responses.message().await {
             if answer.ttl <= 0 {
                 lost.insert(answer.id);
             }
@@ -135,15 +135,15 @@ async fn stand_by(address: String, ttl: i64, ready: Sender<()>, stop: Arc<Atomic
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     renew(&ids);
-    drop(ask);
+    drop(sender);
     seen.lost = lost.await.expect("no panic");
     seen
 }
 
 type Attack = fn(String, Scale) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Runs `work` on so many connections at once until time is up.
-async fn from_many<F>(scale: Scale, work: impl Fn() -> F)
+/// Runs `scale.clients` instances of `work` concurrently for up to `scale.seconds`.
+async fn run_concurrently<F>(scale: Scale, work: impl Fn() -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -155,11 +155,11 @@ where
 }
 
 async fn ranges(address: String, scale: Scale, request: pb::RangeRequest) {
-    from_many(scale, || {
+    run_concurrently(scale, || {
         let (mut kv, request) = (kv(&address), request.clone());
         async move {
             loop {
-                // Refused is fine.
+                // The server may refuse an attacker's request.
                 let _ = kv.range(request.clone()).await;
             }
         }
@@ -167,9 +167,9 @@ async fn ranges(address: String, scale: Scale, request: pb::RangeRequest) {
     .await;
 }
 
-/// Asks for everything and reads nothing of it.
-async fn unread(address: String, scale: Scale) {
-    from_many(scale, || {
+/// Requests all keys and never reads the responses.
+async fn unread_ranges(address: String, scale: Scale) {
+    run_concurrently(scale, || {
         let address = address.clone();
         async move {
             let socket = tokio::net::TcpStream::connect(&address).await.expect("accepted");
@@ -184,7 +184,7 @@ async fn unread(address: String, scale: Scale) {
                 body.send_data(framed(&everything()), true).expect("sent");
                 answers.push(answer);
             }
-            // Long enough for the requests to leave; then nobody looks at the socket.
+            // Drive the connection long enough to send the requests, then stop reading.
             let mut connection = Box::pin(connection);
             let _ = tokio::time::timeout(Duration::from_millis(50), &mut connection).await;
             std::future::pending::<()>().await;
@@ -194,7 +194,7 @@ async fn unread(address: String, scale: Scale) {
     .await;
 }
 
-/// One put with as many ranges over everything as a txn may have.
+/// Sends txns that have one put and as many full ranges as a txn may hold.
 async fn txns(address: String, scale: Scale) {
     use pb::request_op::Request;
     let op = |request| pb::RequestOp { request: Some(request) };
@@ -202,7 +202,7 @@ async fn txns(address: String, scale: Scale) {
     let mut success = vec![op(Request::RequestPut(put))];
     success.extend((0..127).map(|_| op(Request::RequestRange(everything()))));
     let txn = pb::TxnRequest { success, ..Default::default() };
-    from_many(Scale { clients: 2, ..scale }, || {
+    run_concurrently(Scale { clients: 2, ..scale }, || {
         let (mut kv, txn) = (kv(&address), txn.clone());
         async move {
             loop {
@@ -213,21 +213,21 @@ async fn txns(address: String, scale: Scale) {
     .await;
 }
 
-/// Watchers of the bystander's key on one stream whose client reads nothing.
+/// Creates many watchers of the bystander's key on one stream, and then stops reading it.
 async fn watchers(address: String, scale: Scale) {
-    let (ask, asked) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
     let create = pb::WatchCreateRequest { key: "bystander".into(), ..Default::default() };
     let union = pb::watch_request::RequestUnion::CreateRequest(create);
     let create = pb::WatchRequest { request_union: Some(union) };
     for _ in 0..scale.watchers {
-        ask.send(create.clone()).expect("the stream takes them");
+        sender.send(create.clone()).expect("the stream takes them");
     }
-    let asked = UnboundedReceiverStream::new(asked);
-    let stream = WatchClient::new(channel(&address)).watch(asked).await;
+    let requests = UnboundedReceiverStream::new(requests);
+    let stream = WatchClient::new(channel(&address)).watch(requests).await;
     let mut stream = stream.expect("a stream").into_inner();
     let begun = Instant::now();
     let time = Duration::from_secs(scale.seconds);
-    // Read for half of the time, so that there are watchers.
+    // Read for the first half of the time, so that the watchers get created.
     let _ =
         tokio::time::timeout(time / 2, async { while let Ok(Some(_)) = stream.message().await {} })
             .await;
@@ -235,7 +235,7 @@ async fn watchers(address: String, scale: Scale) {
 }
 
 async fn hashes(address: String, scale: Scale) {
-    from_many(scale, || {
+    run_concurrently(scale, || {
         let mut maintenance = MaintenanceClient::new(channel(&address));
         async move {
             loop {
@@ -246,8 +246,8 @@ async fn hashes(address: String, scale: Scale) {
     .await;
 }
 
-/// Opens watches as fast as it can and never says what to watch.
-async fn mute_streams(address: String, scale: Scale) {
+/// Opens watch streams as fast as possible and never sends a request on them.
+async fn idle_streams(address: String, scale: Scale) {
     let socket = tokio::net::TcpStream::connect(&address).await.expect("accepted");
     let (mut send, connection) = h2::client::handshake(socket).await.expect("HTTP/2");
     let connection = tokio::spawn(connection);
@@ -270,15 +270,15 @@ async fn mute_streams(address: String, scale: Scale) {
     connection.abort();
 }
 
-/// Asks for metrics many times over in one breath, and reads none of them.
+/// Pipelines many requests for `/metrics` and reads none of the responses.
 async fn unread_metrics(address: String, scale: Scale) {
-    from_many(Scale { clients: 15 * scale.clients, ..scale }, || {
+    run_concurrently(Scale { clients: 15 * scale.clients, ..scale }, || {
         let address = address.clone();
         async move {
             use tokio::io::AsyncWriteExt as _;
             let mut socket = tokio::net::TcpStream::connect(&address).await.expect("accepted");
             let all = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(1000);
-            // The server may well stop listening.
+            // The write may fail if the server stops reading.
             let _ = socket.write_all(all.as_bytes()).await;
             std::future::pending::<()>().await;
         }
@@ -299,15 +299,15 @@ const ATTACKS: [(&str, Attack); 10] = [
         let request = pb::RangeRequest { count_only: true, revision: 3, ..everything() };
         Box::pin(ranges(address, scale, request))
     }),
-    ("answers that nobody reads", |address, scale| Box::pin(unread(address, scale))),
+    ("answers that nobody reads", |address, scale| Box::pin(unread_ranges(address, scale))),
     ("a put with 127 full ranges", |address, scale| Box::pin(txns(address, scale))),
     ("watchers that nobody reads", |address, scale| Box::pin(watchers(address, scale))),
-    ("streams that say nothing", |address, scale| Box::pin(mute_streams(address, scale))),
+    ("streams that say nothing", |address, scale| Box::pin(idle_streams(address, scale))),
     ("metrics that nobody reads", |address, scale| Box::pin(unread_metrics(address, scale))),
     ("hashes of everything", |address, scale| Box::pin(hashes(address, scale))),
 ];
 
-/// Fills the server with keys of 100 bytes.
+/// Fills the server with key-value pairs of 100 bytes each.
 async fn fill(address: String, keys: usize) {
     use pb::request_op::Request;
     let mut writers = JoinSet::new();
@@ -332,7 +332,7 @@ async fn fill(address: String, keys: usize) {
     }
 }
 
-/// A line of the process's status, in megabytes.
+/// Returns the field `name` of `/proc/PID/status`, in MiB.
 fn memory(pid: u32, name: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find(|line| line.starts_with(name)).unwrap_or_default();
@@ -352,11 +352,11 @@ fn nobody_stops_or_starves_the_others() {
         let address = cluster.members[0].client();
         let pid = cluster.members[0].pid();
         runtime().block_on(fill(address.clone(), scale.keys));
-        // The peak from here on.
+        // Reset the peak RSS, so that it does not include the fill.
         let _ = std::fs::write(format!("/proc/{pid}/clear_refs"), "5");
         let stop = Arc::new(AtomicBool::new(false));
         let (ready, is_ready) = std::sync::mpsc::channel();
-        let bystander = stand_by(address.clone(), scale.lease_seconds, ready, stop.clone());
+        let bystander = run_bystander(address.clone(), scale.lease_seconds, ready, stop.clone());
         let bystander = std::thread::spawn(move || runtime().block_on(bystander));
         is_ready.recv().expect("the bystander has its leases");
         runtime().block_on(attack(address, scale));
@@ -368,7 +368,7 @@ fn nobody_stops_or_starves_the_others() {
         };
         let mut puts = seen.puts;
         puts.sort_unstable();
-        let at = |share: usize| puts.get(puts.len() * share / 100);
+        let at = |percentile: usize| puts.get(puts.len() * percentile / 100);
         let peak = memory(pid, "VmHWM");
         println!(
             "{name:<30} {peak:>10} {:>10.1?} {:>8.0?} {:>8} {:>7}",

@@ -1,5 +1,5 @@
-//! Users, roles and tokens against real processes: what is refused, in which words, and that no
-//! RPC was forgotten.
+//! Tests users, roles and tokens against real processes: which requests are refused, with which
+//! error text, and that every RPC checks permissions.
 
 use crate::client::refused;
 use crate::harness::{Cluster, Etcdctl, TempDir, channel};
@@ -31,7 +31,8 @@ async fn token(channel: &Channel, name: &str) -> Result<String, Status> {
     Ok(AuthClient::new(channel.clone()).authenticate(request).await?.into_inner().token)
 }
 
-/// root with the root role; alice, who may read [a, b) and write the key a1; users count.
+/// Creates two users and enables auth: root has the root role, and alice may read [a, b) and write
+/// the key a1.
 async fn enable(channel: &Channel) {
     let mut auth = AuthClient::new(channel.clone());
     for name in ["root", "alice"] {
@@ -78,25 +79,26 @@ async fn call_empty(
     }
 }
 
-/// What each RPC whose permission depends on the request answers to such a request.
+/// Calls each RPC whose permission depends on the request, mostly on a key that alice may not
+/// access. Returns the resulting status by RPC path.
 async fn by_request(channel: &Channel, token: Option<&str>) -> BTreeMap<&'static str, Status> {
     let mut refused = BTreeMap::new();
-    let mut note = |path, result: Result<(), Status>| {
+    let mut record = |path, result: Result<(), Status>| {
         refused.insert(path, result.err().unwrap_or_else(|| Status::ok("")));
     };
     let (mut kv, mut auth) = (KvClient::new(channel.clone()), AuthClient::new(channel.clone()));
     let key = || bytes::Bytes::from_static(b"secret");
     let range = || pb::RangeRequest { key: key(), ..Default::default() };
     let put = || pb::PutRequest { key: key(), ..Default::default() };
-    note("/etcdserverpb.KV/Range", kv.range(with_token(range(), token)).await.map(drop));
-    let mut pieces = async || -> Result<(), Status> {
+    record("/etcdserverpb.KV/Range", kv.range(with_token(range(), token)).await.map(drop));
+    let mut streamed = async || -> Result<(), Status> {
         let answer = kv.range_stream(with_token(range(), token)).await?;
         answer.into_inner().message().await.map(drop)
     };
-    note("/etcdserverpb.KV/RangeStream", pieces().await);
-    note("/etcdserverpb.KV/Put", kv.put(with_token(put(), token)).await.map(drop));
+    record("/etcdserverpb.KV/RangeStream", streamed().await);
+    record("/etcdserverpb.KV/Put", kv.put(with_token(put(), token)).await.map(drop));
     let delete = pb::DeleteRangeRequest { key: key(), ..Default::default() };
-    note(
+    record(
         "/etcdserverpb.KV/DeleteRange",
         kv.delete_range(with_token(delete, token)).await.map(drop),
     );
@@ -107,47 +109,47 @@ async fn by_request(channel: &Channel, token: Option<&str>) -> BTreeMap<&'static
         ..Default::default()
     };
     let txn = nest(Op::RequestTxn(nest(Op::RequestPut(put()))));
-    note("/etcdserverpb.KV/Txn", kv.txn(with_token(txn, token)).await.map(drop));
+    record("/etcdserverpb.KV/Txn", kv.txn(with_token(txn, token)).await.map(drop));
     let mut lease = LeaseClient::new(channel.clone());
     let keep = tokio_stream::iter([pb::LeaseKeepAliveRequest { id: 99 }]);
     let kept = async || -> Result<(), Status> {
         let answer = lease.lease_keep_alive(with_token(keep, token)).await?;
         answer.into_inner().message().await.map(drop)
     };
-    note("/etcdserverpb.Lease/LeaseKeepAlive", kept().await);
+    record("/etcdserverpb.Lease/LeaseKeepAlive", kept().await);
     let leases = lease.lease_leases(with_token(pb::LeaseLeasesRequest {}, token)).await;
-    note("/etcdserverpb.Lease/LeaseLeases", leases.map(drop));
-    // Who may not ask hears that first, even of an alarm that nobody knows.
+    record("/etcdserverpb.Lease/LeaseLeases", leases.map(drop));
+    // The permission check comes first, even if the alarm type is unknown.
     let alarm = pb::AlarmRequest { action: 1, member_id: 0, alarm: 9 };
     let mut maintenance = pb::maintenance_client::MaintenanceClient::new(channel.clone());
-    note(
+    record(
         "/etcdserverpb.Maintenance/Alarm",
         maintenance.alarm(with_token(alarm, token)).await.map(drop),
     );
     let get = pb::AuthUserGetRequest { name: "root".into() };
-    note("/etcdserverpb.Auth/UserGet", auth.user_get(with_token(get, token)).await.map(drop));
+    record("/etcdserverpb.Auth/UserGet", auth.user_get(with_token(get, token)).await.map(drop));
     let get = pb::AuthRoleGetRequest { role: "root".into() };
-    note("/etcdserverpb.Auth/RoleGet", auth.role_get(with_token(get, token)).await.map(drop));
+    record("/etcdserverpb.Auth/RoleGet", auth.role_get(with_token(get, token)).await.map(drop));
     let mut lock = v3lockpb::lock_client::LockClient::new(channel.clone());
-    let ask = v3lockpb::LockRequest { name: key(), lease: 0 };
-    note("/v3lockpb.Lock/Lock", lock.lock(with_token(ask, token)).await.map(drop));
-    let ask = v3lockpb::UnlockRequest { key: key() };
-    note("/v3lockpb.Lock/Unlock", lock.unlock(with_token(ask, token)).await.map(drop));
+    let request = v3lockpb::LockRequest { name: key(), lease: 0 };
+    record("/v3lockpb.Lock/Lock", lock.lock(with_token(request, token)).await.map(drop));
+    let request = v3lockpb::UnlockRequest { key: key() };
+    record("/v3lockpb.Lock/Unlock", lock.unlock(with_token(request, token)).await.map(drop));
     let mut election = v3electionpb::election_client::ElectionClient::new(channel.clone());
     let leader =
         || Some(v3electionpb::LeaderKey { key: key(), rev: 1, lease: 7, ..Default::default() });
     let name = || v3electionpb::LeaderRequest { name: key() };
-    let ask = v3electionpb::CampaignRequest { name: key(), ..Default::default() };
-    note(
+    let request = v3electionpb::CampaignRequest { name: key(), ..Default::default() };
+    record(
         "/v3electionpb.Election/Campaign",
-        election.campaign(with_token(ask, token)).await.map(drop),
+        election.campaign(with_token(request, token)).await.map(drop),
     );
-    let ask = v3electionpb::ProclaimRequest { leader: leader(), ..Default::default() };
-    note(
+    let request = v3electionpb::ProclaimRequest { leader: leader(), ..Default::default() };
+    record(
         "/v3electionpb.Election/Proclaim",
-        election.proclaim(with_token(ask, token)).await.map(drop),
+        election.proclaim(with_token(request, token)).await.map(drop),
     );
-    note(
+    record(
         "/v3electionpb.Election/Leader",
         election.leader(with_token(name(), token)).await.map(drop),
     );
@@ -155,14 +157,14 @@ async fn by_request(channel: &Channel, token: Option<&str>) -> BTreeMap<&'static
         let answer = election.observe(with_token(name(), token)).await?;
         answer.into_inner().message().await.map(drop)
     };
-    note("/v3electionpb.Election/Observe", observed().await);
-    let ask = v3electionpb::ResignRequest { leader: leader() };
-    note("/v3electionpb.Election/Resign", election.resign(with_token(ask, token)).await.map(drop));
-    note("/etcdserverpb.Watch/Watch", watch(channel, "secret", "", token).await);
+    record("/v3electionpb.Election/Observe", observed().await);
+    let request = v3electionpb::ResignRequest { leader: leader() };
+    record("/v3electionpb.Election/Resign", election.resign(with_token(request, token)).await.map(drop));
+    record("/etcdserverpb.Watch/Watch", watch(channel, "secret", "", token).await);
     refused
 }
 
-/// Creates a watcher; a refusal inside the answer becomes a status.
+/// Creates a watcher, and converts a refusal in the watch response into a `Status`.
 async fn watch(channel: &Channel, key: &str, end: &str, token: Option<&str>) -> Result<(), Status> {
     let create = pb::WatchCreateRequest {
         key: key.to_string().into(),
@@ -170,8 +172,8 @@ async fn watch(channel: &Channel, key: &str, end: &str, token: Option<&str>) -> 
         ..Default::default()
     };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
-    let ask = tokio_stream::iter([pb::WatchRequest { request_union: Some(create) }]);
-    let answer = WatchClient::new(channel.clone()).watch(with_token(ask, token)).await?;
+    let requests = tokio_stream::iter([pb::WatchRequest { request_union: Some(create) }]);
+    let answer = WatchClient::new(channel.clone()).watch(with_token(requests, token)).await?;
     let first = answer.into_inner().message().await?.expect("an answer");
     if first.canceled {
         assert!(first.created && first.watch_id == -1, "{first:?}");
@@ -188,8 +190,8 @@ async fn watch(channel: &Channel, key: &str, end: &str, token: Option<&str>) -> 
     Ok(())
 }
 
-/// Creations are answered in the order they were asked for, refused ones among them: a client that
-/// does not wait for each has nothing else to tell them apart by.
+/// Watch creations, including refused ones, are answered in request order. A client that pipelines
+/// them has no other way to match responses to requests.
 #[tokio::test]
 async fn watches_are_answered_in_order() {
     let cluster = Cluster::start("auth-watches", 1, &["--bcrypt-cost=4"]);
@@ -202,10 +204,10 @@ async fn watches_are_answered_in_order() {
             pb::WatchCreateRequest { key: key.to_string().into(), ..Default::default() },
         )),
     };
-    // At once, and the stream stays open.
-    let ask = tokio_stream::iter(keys.iter().map(create).collect::<Vec<_>>());
-    let ask = tokio_stream::StreamExt::chain(ask, tokio_stream::pending());
-    let answer = WatchClient::new(channel.clone()).watch(with_token(ask, Some(&alice))).await;
+    // Send all requests at once, and keep the stream open.
+    let requests = tokio_stream::iter(keys.iter().map(create).collect::<Vec<_>>());
+    let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
+    let answer = WatchClient::new(channel.clone()).watch(with_token(requests, Some(&alice))).await;
     let mut answers = answer.expect("a stream").into_inner();
     for key in keys {
         let answer = answers.message().await.expect("the stream lives").expect("an answer");
@@ -223,11 +225,11 @@ async fn no_rpc_was_forgotten() {
     let empty = "etcdserver: user name is empty";
     let denied = "etcdserver: permission denied";
     for rpc in RPCS.iter().filter(|rpc| rpc.kind != Kind::BidiStream) {
-        let nobody = call_empty(&channel, rpc.path, rpc.kind, None);
+        let anonymous = call_empty(&channel, rpc.path, rpc.kind, None);
         let user = call_empty(&channel, rpc.path, rpc.kind, Some(&alice));
         match rpc.access {
             Access::Known | Access::Admin | Access::AdminNow => {
-                let status = nobody.await.expect_err(rpc.path);
+                let status = anonymous.await.expect_err(rpc.path);
                 assert_eq!(
                     (status.code(), status.message()),
                     (Code::InvalidArgument, empty),
@@ -239,19 +241,19 @@ async fn no_rpc_was_forgotten() {
                 assert_eq!(is_denied, rpc.access != Access::Known, "{}", rpc.path);
             }
             Access::Open => {
-                if let Err(status) = nobody.await {
+                if let Err(status) = anonymous.await {
                     assert_ne!(status.message(), empty, "{}", rpc.path);
                 }
             }
             Access::ByRequest => {}
         }
     }
-    let nobody = by_request(&channel, None).await;
+    let anonymous = by_request(&channel, None).await;
     let user = by_request(&channel, Some(&alice)).await;
     for rpc in RPCS.iter().filter(|rpc| rpc.access == Access::ByRequest) {
-        let (nobody, user) = (&nobody[rpc.path], &user[rpc.path]);
-        assert_eq!(nobody.message(), empty, "{}", rpc.path);
-        // A keepalive of a lease without keys is any user's to ask; so is a list without keys.
+        let (anonymous, user) = (&anonymous[rpc.path], &user[rpc.path]);
+        assert_eq!(anonymous.message(), empty, "{}", rpc.path);
+        // Any user may renew a lease without keys, and list leases if none has keys.
         if rpc.service() == "etcdserverpb.Lease" {
             assert_eq!(user.code(), Code::Ok, "{}: {user:?}", rpc.path);
         } else {
@@ -265,7 +267,8 @@ async fn no_rpc_was_forgotten() {
     }
 }
 
-/// Lock, Campaign and Proclaim make a lease for who brings none: not for who is refused.
+/// Lock, Campaign and Proclaim grant a lease if the request has none. A refused request must not
+/// leave that lease behind.
 #[tokio::test]
 async fn who_is_refused_leaves_no_lease_behind() {
     let cluster = Cluster::start("auth-leases", 1, &["--bcrypt-cost=4"]);
@@ -277,18 +280,18 @@ async fn who_is_refused_leaves_no_lease_behind() {
     let mut election = v3electionpb::election_client::ElectionClient::new(channel.clone());
     let mut leases = LeaseClient::new(channel.clone());
     for token in [None, Some(alice.as_str())] {
-        let ask = v3lockpb::LockRequest { name: "secret".into(), lease: 0 };
-        lock.lock(with_token(ask, token)).await.expect_err("not hers");
-        let ask = v3electionpb::CampaignRequest { name: "secret".into(), ..Default::default() };
-        election.campaign(with_token(ask, token)).await.expect_err("not hers");
+        let request = v3lockpb::LockRequest { name: "secret".into(), lease: 0 };
+        lock.lock(with_token(request, token)).await.expect_err("not hers");
+        let request = v3electionpb::CampaignRequest { name: "secret".into(), ..Default::default() };
+        election.campaign(with_token(request, token)).await.expect_err("not hers");
         let leader = v3electionpb::LeaderKey { key: "secret".into(), ..Default::default() };
-        let ask = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
-        election.proclaim(with_token(ask, token)).await.expect_err("not hers");
+        let request = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
+        election.proclaim(with_token(request, token)).await.expect_err("not hers");
     }
-    // Hers to write, and not her turn to: the lease is granted and taken back.
+    // Alice may write this key but is not the leader, so the lease is granted and then revoked.
     let leader = v3electionpb::LeaderKey { key: "a1".into(), rev: 77, ..Default::default() };
-    let ask = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
-    let refused = election.proclaim(with_token(ask, Some(&alice))).await.expect_err("no leader");
+    let request = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
+    let refused = election.proclaim(with_token(request, Some(&alice))).await.expect_err("no leader");
     assert_eq!(refused.message(), "election: not leader");
     for _ in 0..500 {
         let list = with_token(pb::LeaseLeasesRequest {}, Some(&root));
@@ -306,7 +309,7 @@ async fn permissions_are_those_of_the_keys() {
     let first = channel(cluster.endpoints().split(',').next().expect("three"));
     enable(&first).await;
     let alice = token(&first, "alice").await.expect("the password is right");
-    // Every member knows the token, whichever gave it.
+    // Every member accepts the token, whichever member issued it.
     for address in cluster.endpoints().split(',') {
         let channel = channel(address);
         let mut kv = KvClient::new(channel.clone());
@@ -318,7 +321,7 @@ async fn permissions_are_those_of_the_keys() {
         kv.put(with_token(put("a1", true), Some(&alice))).await.expect("she may");
         let other = kv.put(with_token(put("a2", false), Some(&alice))).await;
         refused(other, Code::PermissionDenied, "etcdserver: permission denied");
-        // A single key of a range, and the range; nothing beyond it.
+        // Alice may watch her range or one key in it, but nothing beyond it.
         for (key, end, may) in [
             ("a", "b", true),
             ("a1", "", true),
@@ -330,7 +333,7 @@ async fn permissions_are_those_of_the_keys() {
             assert_eq!(watched.is_ok(), may, "{key:?} {end:?}");
         }
     }
-    // A user whose password changes must ask for a new token.
+    // A password change invalidates the user's tokens.
     let root = token(&first, "root").await.expect("the password is right");
     let mut auth = AuthClient::new(first.clone());
     let change = pb::AuthUserChangePasswordRequest {
@@ -361,7 +364,7 @@ async fn signed_tokens_hold_across_members_and_die_with_a_change() {
     enable(&channel(&address)).await;
     let alice = token(&channel(&address), "alice").await.expect("the password is right");
     assert_eq!(alice.split('.').count(), 3, "{alice}");
-    // It needs no memory: a restart takes nothing away.
+    // A signed token needs no server-side state, so it survives a restart.
     cluster.members[0].terminate();
     cluster.members[0].start();
     cluster.wait_ready();
@@ -377,7 +380,7 @@ async fn signed_tokens_hold_across_members_and_die_with_a_change() {
     refused(old, Code::InvalidArgument, "etcdserver: revision of auth store is old");
 }
 
-/// The operator's way, in etcdctl's words.
+/// Manages users and roles as an operator would, and checks etcdctl's output.
 #[requires(etcdctl)]
 #[test]
 fn etcdctl_manages_users() {

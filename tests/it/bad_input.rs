@@ -1,17 +1,17 @@
-//! What goes wrong at start: each a one-line error that says what to do, a non-zero exit, and
-//! nothing touched.
+//! Tests startup failures. Each must give a one-line error that says what to do, exit with a
+//! non-zero code, and change no files.
 
 use crate::harness::{Cluster, Member, runtime, server_binary};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Starts the member, which must refuse; the last line of its log has all of `parts`.
+/// Starts the member, and asserts that it fails with a last log line that contains all of `parts`.
 fn refuses(member: &mut Member, parts: &[&str]) {
     member.start();
-    let status = member.wait_end(PATIENCE);
+    let status = member.wait_for_exit(WAIT_TIMEOUT);
     let text = member.log_text();
     let args = &member.args;
     assert!(!status.success(), "{args:?} ended well: {text}");
@@ -71,7 +71,7 @@ fn a_data_directory_of_another_cluster() {
     member.set_flag("--name", "m2");
     member.set_flag("--data-dir", &foreign.display().to_string());
     member.set_flag("--initial-cluster-token", "another token");
-    // A member that is named there runs, and says which cluster it is of.
+    // `--initial-cluster` lists a running member, which reports a different cluster ID.
     let initial = format!("m2={},{}", member.peer_url(), ours.members[0].initial());
     member.set_flag("--initial-cluster", &initial);
     refuses(member, &["belongs to member", "belongs to cluster", "its own --data-dir"]);
@@ -97,7 +97,7 @@ fn a_data_directory_of_etcd_or_of_a_later_version() {
     assert_eq!(before, listing(&member.data_dir), "a refused start changed files");
 }
 
-/// Names and sizes of everything below a folder.
+/// Returns the sorted paths and sizes of all files below `dir`.
 fn listing(dir: &Path) -> Vec<(String, u64)> {
     let mut found = Vec::new();
     let mut folders = vec![dir.to_path_buf()];
@@ -115,7 +115,7 @@ fn listing(dir: &Path) -> Vec<(String, u64)> {
     found
 }
 
-/// Flips bytes in the middle of what a file holds.
+/// Corrupts 64 bytes of the file, starting at `offset`.
 fn damage(path: &Path, offset: usize) {
     let mut bytes = std::fs::read(path).expect("the file is readable");
     for byte in &mut bytes[offset..offset + 64] {
@@ -148,7 +148,7 @@ fn a_log_damaged_before_its_end() {
         .min()
         .expect("the log has a segment");
     damage(&segment, 20_000);
-    let text = ended(&mut cluster);
+    let text = run_until_exit(&mut cluster);
     assert!(text.contains("damaged at offset"), "{text}");
     assert!(
         text.contains(&segment.file_name().unwrap_or_default().display().to_string()),
@@ -166,33 +166,33 @@ fn a_damaged_store() {
     assert!(status.success());
     let store = cluster.members[0].data_dir.join("member/snap/db");
     let len = std::fs::metadata(&store).expect("the store exists").len();
-    // Both meta pages: nothing is left to start from.
+    // Damage both meta pages, so that no checkpoint is left to start from.
     damage(&store, 0);
     damage(&store, 64);
     damage(&store, 4096);
     damage(&store, 4096 + 64);
     assert_eq!(std::fs::metadata(&store).expect("the store exists").len(), len);
-    let text = ended(&mut cluster);
+    let text = run_until_exit(&mut cluster);
     assert!(text.contains("damaged"), "{text}");
     assert!(text.contains("snap/db"), "{text}");
 }
 
-/// Starts the first member, which ends by itself; its log comes back.
-fn ended(cluster: &mut Cluster) -> String {
+/// Starts the first member, waits for it to exit, and returns its log output.
+fn run_until_exit(cluster: &mut Cluster) -> String {
     cluster.members[0].start();
-    cluster.members[0].wait_end(PATIENCE);
+    cluster.members[0].wait_for_exit(WAIT_TIMEOUT);
     cluster.members[0].log_text()
 }
 
 #[test]
 fn a_peer_of_another_cluster_is_refused_by_both_sides() {
-    // Two lone clusters, each of which believes that the other's address is its second member.
+    // Different tokens give two clusters, each of which lists the other's member as its peer.
     let mut cluster = Cluster::prepare("mismatch", 2, &[]);
     cluster.members[1].set_flag("--initial-cluster-token", "another");
     cluster.members.iter_mut().for_each(Member::start);
     let ids = ["remote-peer-cluster-id", "local-member-id", "local-member-cluster-id"];
     for member in &cluster.members {
-        member.says(&["cluster ID mismatch", ids[0], ids[1], ids[2]]);
+        member.wait_for_log(&["cluster ID mismatch", ids[0], ids[1], ids[2]]);
     }
 }
 
@@ -207,7 +207,7 @@ fn version_and_a_clean_stop() {
     assert!(text.contains("\nQuorate Version: "), "{text}");
 
     let mut cluster = Cluster::start("stop", 1, &[]);
-    cluster.members[0].says(&["ready to serve client requests"]);
+    cluster.members[0].wait_for_log(&["ready to serve client requests"]);
     let (status, took) = cluster.members[0].terminate();
     assert_eq!(status.code(), Some(0));
     assert!(took < Duration::from_secs(2), "{took:?}");

@@ -1,4 +1,5 @@
-//! The forest from several threads: one writes, one makes checkpoints, others read views.
+//! Uses the B+tree store from several threads: one writes, one checkpoints, and the others read
+//! views.
 
 use bytes::Bytes;
 use quorate::btree::{Step, Store, StoreIdentity, StoreOptions, Tree, TreeKind, View};
@@ -27,8 +28,8 @@ fn handles_may_cross_threads() {
     crosses::<quorate::btree::BulkLoader>();
 }
 
-/// Every value says in which round it was written, and each round writes all multiples of a
-/// number: a view shows whole rounds or its reader says so.
+/// Asserts that `view` shows the state at the end of `round`. Every value begins with the number of
+/// the round that wrote it, so the view must contain this round and no later one.
 fn check(view: &View, round: u64) {
     let mut cursor = view.cursor();
     cursor.seek_first().expect("a healthy disk");

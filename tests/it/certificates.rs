@@ -1,4 +1,4 @@
-//! Certificates for the tests, and a client that shows them.
+//! Generates certificates for the tests, and provides a TLS client that presents them.
 
 use crate::wire::{framed, rpc};
 use rcgen::{
@@ -15,14 +15,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A certificate and its key as files.
+/// The paths of a certificate and its private key.
 #[derive(Clone, Debug)]
 pub struct Pair {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-/// Whose certificate, and from which year to which.
+/// The contents of a certificate to issue. `years` is the start and the end of its validity.
 pub struct Subject<'a> {
     pub name: &'a str,
     pub hosts: &'a [&'a str],
@@ -36,15 +36,15 @@ impl<'a> Subject<'a> {
     }
 }
 
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
-    /// PEM.
+    /// Path of the CA certificate (PEM).
     pub file: PathBuf,
     dir: PathBuf,
 }
 
-impl Authority {
-    pub fn new(dir: &Path, name: &str) -> Authority {
+impl CertificateAuthority {
+    pub fn new(dir: &Path, name: &str) -> CertificateAuthority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -53,10 +53,10 @@ impl Authority {
         let certificate = params.self_signed(&key).expect("a certificate");
         let file = dir.join(format!("{name}.pem"));
         std::fs::write(&file, certificate.pem()).expect("written");
-        Authority { issuer: Issuer::new(params, key), file, dir: dir.to_path_buf() }
+        CertificateAuthority { issuer: Issuer::new(params, key), file, dir: dir.to_path_buf() }
     }
 
-    /// PEM of a certificate and its key.
+    /// Returns a new certificate and its private key, both as PEM.
     pub fn make(&self, subject: &Subject<'_>) -> (String, String) {
         let hosts: Vec<String> = subject.hosts.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(hosts).expect("hosts");
@@ -79,14 +79,14 @@ impl Authority {
         pair
     }
 
-    /// Writes another certificate into the same files.
+    /// Overwrites the files of `pair` with a new certificate and key.
     pub fn renew(&self, pair: &Pair, subject: &Subject<'_>) {
         let (certificate, key) = self.make(subject);
         std::fs::write(&pair.certificate, certificate).expect("written");
         std::fs::write(&pair.key, key).expect("written");
     }
 
-    /// A list of revoked serial numbers.
+    /// Returns a certificate revocation list (PEM) for these serial numbers.
     pub fn revoke(&self, serials: &[u64]) -> String {
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: (*serial).into(),
@@ -106,10 +106,10 @@ impl Authority {
     }
 }
 
-pub type Secure = StreamOwned<ClientConnection, TcpStream>;
+pub type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 fn config(authority: &Path, own: Option<&Pair>, protocol: &str) -> Arc<ClientConfig> {
-    #[expect(deprecated, reason = "warns of what it lacks: key exchange after quantum computers")]
+    #[expect(deprecated, reason = "warns that ring has no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority).expect("PEM")).expect("an authority");
@@ -129,18 +129,18 @@ fn config(authority: &Path, own: Option<&Pair>, protocol: &str) -> Arc<ClientCon
     Arc::new(config)
 }
 
-/// Connects with certificates. A refusal may show only when something is read.
-pub fn connect(address: &str, authority: &Path, own: Option<&Pair>) -> Result<Secure, String> {
+/// Opens a TLS connection. The handshake is lazy, so a refusal may surface only on the first read.
+pub fn connect(address: &str, authority: &Path, own: Option<&Pair>) -> Result<TlsStream, String> {
     connect_as("127.0.0.1", address, authority, own)
 }
 
-/// The same to a member that is called `name`.
+/// Like `connect`, but with `name` as the TLS server name.
 pub fn connect_as(
     name: &str,
     address: &str,
     authority: &Path,
     own: Option<&Pair>,
-) -> Result<Secure, String> {
+) -> Result<TlsStream, String> {
     let name = ServerName::try_from(name.to_string()).expect("a name");
     let config = config(authority, own, "http/1.1");
     let session = ClientConnection::new(config, name).map_err(|e| e.to_string())?;
@@ -149,7 +149,7 @@ pub fn connect_as(
     Ok(StreamOwned::new(session, socket))
 }
 
-/// One GET over HTTP/1.1; the answer's status and body, or why there is none.
+/// Sends one HTTP/1.1 GET on a new TLS connection, and returns the status and the body.
 pub fn get(
     address: &str,
     authority: &Path,
@@ -159,8 +159,8 @@ pub fn get(
     request(&mut connect(address, authority, own)?, path, true)
 }
 
-/// A GET on a connection that may go on afterwards.
-pub fn request(stream: &mut Secure, path: &str, last: bool) -> Result<(u16, String), String> {
+/// Sends a GET on `stream`. The connection is kept alive unless `last` is set.
+pub fn request(stream: &mut TlsStream, path: &str, last: bool) -> Result<(u16, String), String> {
     let end = if last { "close" } else { "keep-alive" };
     let text = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: {end}\r\n\r\n");
     stream.write_all(text.as_bytes()).map_err(|e| e.to_string())?;
@@ -185,7 +185,7 @@ pub fn request(stream: &mut Secure, path: &str, last: bool) -> Result<(u16, Stri
     }
 }
 
-/// A gRPC put without a token: its status.
+/// Sends a gRPC put with a client certificate and no token, and returns its `grpc-status`.
 pub async fn put(address: &str, authority: &Path, own: &Pair) -> String {
     let connector = tokio_rustls::TlsConnector::from(config(authority, Some(own), "h2"));
     let socket = tokio::net::TcpStream::connect(address).await.expect("it listens");

@@ -1,4 +1,5 @@
-//! The generated references of the server's flags and of the two tools are current.
+//! Checks that the generated reference pages for the server's flags and for the two tools are
+//! current.
 
 use crate::harness::repository;
 

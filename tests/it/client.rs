@@ -1,5 +1,5 @@
-//! A small gRPC client for the tests that need more than `etcdctl`: one channel per member,
-//! answers with etcd's own codes.
+//! A small gRPC client for tests that need more than `etcdctl`. It talks to one member, and returns
+//! errors with their gRPC codes.
 
 use crate::harness::{Cluster, channel};
 use quorate::api::proto::etcdserverpb as pb;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// It was refused, with this code and this text.
+/// Asserts that `result` is an error with exactly this code and text.
 #[track_caller]
 pub fn refused<T: Debug>(result: Result<T, Status>, code: Code, text: &str) {
     let status = result.expect_err(text);
@@ -27,7 +27,7 @@ impl Client {
     pub fn new(address: &str) -> Client {
         Client { channel: channel(address) }
     }
-    /// One for each member.
+    /// Returns one client for each member of the cluster.
     pub fn of(cluster: &Cluster) -> Vec<Client> {
         cluster.members.iter().map(|member| Client::new(&member.client())).collect()
     }
@@ -55,7 +55,7 @@ impl Client {
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
         Ok(self.kv().txn(request).await?.into_inner())
     }
-    /// Every key below `prefix`, linearizable.
+    /// Reads every key with `prefix`, linearizably.
     pub async fn all(&self, prefix: &str) -> Result<pb::RangeResponse, Status> {
         let mut end = prefix.as_bytes().to_vec();
         *end.last_mut().expect("a prefix") += 1;
@@ -74,14 +74,14 @@ impl Client {
         request.set_timeout(Duration::from_secs(3));
         Ok(self.maintenance().status(request).await?.into_inner())
     }
-    /// Whether the member says that it leads.
-    pub async fn leads(&self) -> bool {
+    /// Returns whether the member reports itself as the leader.
+    pub async fn is_leader(&self) -> bool {
         self.status().await.is_ok_and(|status| {
             status.leader != 0 && status.header.is_some_and(|h| h.member_id == status.leader)
         })
     }
-    /// Raises CORRUPT for a member.
-    pub async fn accuse(&self, member_id: u64) -> Result<(), Status> {
+    /// Raises the CORRUPT alarm for a member.
+    pub async fn raise_corrupt_alarm(&self, member_id: u64) -> Result<(), Status> {
         let action = pb::alarm_request::AlarmAction::Activate as i32;
         let alarm = pb::AlarmType::Corrupt as i32;
         self.maintenance().alarm(pb::AlarmRequest { action, member_id, alarm }).await.map(drop)
@@ -112,7 +112,7 @@ impl Client {
     pub async fn move_leader(&self, target_id: u64) -> Result<pb::MoveLeaderResponse, Status> {
         Ok(self.maintenance().move_leader(pb::MoveLeaderRequest { target_id }).await?.into_inner())
     }
-    /// The version that the answer names.
+    /// Sends a Downgrade request, and returns the version in the response.
     pub async fn downgrade(
         &self,
         action: pb::downgrade_request::DowngradeAction,

@@ -1,11 +1,12 @@
-//! Connections that want more than there is: idle ones by the thousand, and dead ones.
+//! Tests connection handling: limits under thousands of idle connections, dead clients, and what
+//! each port serves.
 
 use crate::harness::{Cluster, free_port, http_get};
 use crate::web::{Web, b64};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// The tests' own limit: this process holds the other ends.
+/// Raises the test process's open-file limit, because it holds the client end of every connection.
 fn raise_own_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -13,7 +14,8 @@ fn raise_own_limit() {
         .expect("up to the hard limit");
 }
 
-/// Connects as often as asked for; whoever is refused counts as well.
+/// Makes `count` connection attempts, without retrying refused ones, and returns the open
+/// connections.
 fn idle(address: &str, count: usize) -> Vec<TcpStream> {
     let address = address.parse().expect("an address");
     let connect = |_| TcpStream::connect_timeout(&address, Duration::from_secs(5)).ok();
@@ -31,19 +33,19 @@ fn idle_connections_cost_a_member_neither_its_log_nor_its_life() {
     let web = Web::new(&member.client());
     let peers = format!("127.0.0.1:{}", member.peer_port);
     let clients = idle(&member.client(), 1_100);
-    let strangers = idle(&peers, 300);
-    // Those who were there first are served, so let one of them go.
+    let peer_connections = idle(&peers, 300);
+    // The server keeps its oldest connections, so close them to let a new client in.
     drop(clients);
-    member.serves();
+    member.wait_until_serving();
     let again = idle(&member.client(), 200);
-    // Enough for new segments of the log, and for files of the store.
+    // Write enough that the member must open new WAL segments and store files.
     let value = b64(&"x".repeat(1_000_000));
     for _ in 0..80 {
         let (status, text) =
             web.post("/v3/kv/put", &format!("{{\"key\":\"YQ==\",\"value\":\"{value}\"}}"));
         assert_eq!(status, 200, "{text}\n{}", member.log_text());
     }
-    drop((again, strangers));
+    drop((again, peer_connections));
     let (_, metrics) = http_get(&member.client(), "/metrics").expect("it serves");
     let refused = metrics
         .lines()
@@ -58,7 +60,8 @@ fn idle_connections_cost_a_member_neither_its_log_nor_its_life() {
     assert!(status.success(), "{status}");
 }
 
-/// What each port is for, and the ways to reach one.
+/// Checks which paths the metrics port serves, and that clients can connect over IPv6 and a Unix
+/// socket.
 #[test]
 fn ports_serve_what_they_are_for() {
     use std::io::{Read as _, Write as _};
@@ -78,7 +81,7 @@ fn ports_serve_what_they_are_for() {
     }
     assert_eq!(http_get(&metrics, "/version").expect("answered").0, 404);
     assert_eq!(Web::new(&metrics).post("/v3/kv/range", "{}").0, 404);
-    // As Go listens: "every address" is IPv6 as well, where there is any.
+    // As in Go, listening on 0.0.0.0 includes IPv6 if the machine has it.
     if std::net::TcpListener::bind("[::1]:0").is_ok() {
         assert_eq!(http_get(&format!("[::1]:{port}"), "/version").expect("answered").0, 200);
     }
@@ -89,18 +92,19 @@ fn ports_serve_what_they_are_for() {
     assert!(answer.contains(" 200 "), "{answer}");
 }
 
-/// Who vanishes without a word is found out: the kernel asks a silent connection within 20 s, and
-/// what it has planned can be read.
+/// A client that vanishes is detected by TCP keepalive. The kernel's timer for an idle connection,
+/// read from `/proc/net/tcp`, must be at most 20 s.
 #[test]
 fn silent_clients_are_asked_whether_they_are_there() {
     let cluster = Cluster::start("keepalive", 1, &[]);
     for port in [cluster.members[0].client_port, cluster.members[0].peer_port] {
         let own = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-        // Another server may have had a client at the same port a moment ago.
+        // Match both ports: a client of another server may just have used the same local port.
         let ends = [port, own.local_addr().expect("connected").port()]
             .map(|port| format!("0100007F:{port:04X}"));
         let begun = Instant::now();
-        // `local remote state queues timer:when ...`; timer 2 is the keepalive, in hundredths.
+        // A row is `local remote state queues timer:when ...`. Timer 2 is the keepalive, and `when`
+        // is in hundredths of a second.
         let timer = loop {
             let table = std::fs::read_to_string("/proc/net/tcp").expect("Linux");
             let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
@@ -117,7 +121,7 @@ fn silent_clients_are_asked_whether_they_are_there() {
     }
 }
 
-/// JSON requests under way count as those of one connection, as with etcd's gateway.
+/// All in-flight JSON requests share the stream limit of one connection, as with etcd's gateway.
 #[test]
 fn json_requests_wait_beyond_the_bound_of_a_connection() {
     let cluster = Cluster::start("streams", 1, &["--max-concurrent-streams=2"]);
@@ -129,12 +133,12 @@ fn json_requests_wait_beyond_the_bound_of_a_connection() {
         stream
     };
     let (first, _second) = (watch(), watch());
-    let asker = std::thread::spawn({
+    let request = std::thread::spawn({
         let address = cluster.members[0].client();
         move || Web::new(&address).post("/v3/kv/range", r#"{"key":"YQ=="}"#).0
     });
     std::thread::sleep(Duration::from_millis(300));
-    assert!(!asker.is_finished(), "it has a place that there is not");
+    assert!(!request.is_finished(), "the request exceeded the stream limit");
     drop(first);
-    assert_eq!(asker.join().expect("no panic"), 200);
+    assert_eq!(request.join().expect("no panic"), 200);
 }

@@ -1,6 +1,6 @@
-//! The console in a real browser: what it shows of a cluster, and what one does with it.
+//! Tests the web console in a real browser: what it shows of a cluster, and the actions it offers.
 
-use crate::harness::{Cluster, PATIENCE, free_port, http_get, is_quorate};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get, is_quorate};
 use crate::keyspaces::ok;
 use crate::placement::health::create_on;
 use crate::web::Web;
@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{what}: not within {WAIT_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-/// Chromium, led by its driver's HTTP (WebDriver).
+/// A headless Chromium, controlled through chromedriver's WebDriver API.
 struct Browser {
     driver: Child,
     web: Web,
@@ -38,29 +38,29 @@ impl Browser {
         until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
         let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1200,900"];
         let options = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": args } } } });
-        let answer = browser.ask("", &options);
+        let answer = browser.request("", &options);
         browser.session = format!("/{}", answer["sessionId"].as_str().expect("a session"));
         browser
     }
 
-    fn ask(&self, path: &str, body: &Value) -> Value {
+    fn request(&self, path: &str, body: &Value) -> Value {
         let path = format!("/session{}{path}", self.session);
-        let answer = self.web.ask("POST", &path, &body.to_string());
+        let answer = self.web.request("POST", &path, &body.to_string());
         assert_eq!(answer.status, 200, "{path}: {}", answer.body);
         answer.json()["value"].clone()
     }
     fn run(&self, script: &str, args: &[&str]) -> Value {
-        self.ask("/execute/sync", &json!({ "script": script, "args": args }))
+        self.request("/execute/sync", &json!({ "script": script, "args": args }))
     }
 
     fn go(&self, url: &str) {
-        self.ask("/url", &json!({ "url": url }));
+        self.request("/url", &json!({ "url": url }));
     }
     fn text(&self) -> String {
         let text = self.run("return document.body.innerText", &[]);
         text.as_str().expect("text").to_string()
     }
-    /// Waits until the page has all of these.
+    /// Waits until the page's text contains all of `texts`.
     fn shows(&self, texts: &[&str]) {
         let begun = Instant::now();
         loop {
@@ -68,11 +68,11 @@ impl Browser {
             if texts.iter().all(|part| text.contains(part)) {
                 return;
             }
-            assert!(begun.elapsed() < PATIENCE, "not {texts:?}, but:\n{text}");
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "not {texts:?}, but:\n{text}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
-    /// Waits for a link or a button that says so, and clicks it.
+    /// Waits for a link or a button labelled `name`, and clicks it.
     fn click(&self, name: &str) {
         let script = "const all = [...document.querySelectorAll('a, button')];
                       const one = all.find((one) => one.innerText.trim().toLowerCase() === arguments[0].toLowerCase());
@@ -111,7 +111,7 @@ impl Browser {
     fn screenshot(&self, name: &str) {
         let Some(dir) = std::env::var_os("QUORATE_SCREENSHOTS") else { return };
         let answer =
-            self.web.ask("GET", &format!("/session{}/screenshot", self.session), "").json();
+            self.web.request("GET", &format!("/session{}/screenshot", self.session), "").json();
         let png =
             BASE64_STANDARD.decode(answer["value"].as_str().expect("an image")).expect("base64");
         std::fs::write(Path::new(&dir).join(format!("{name}.png")), png)
@@ -121,9 +121,9 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Its browser goes with the session.
+        // Deleting the session closes the browser.
         if !self.session.is_empty() && !std::thread::panicking() {
-            self.web.ask("DELETE", &format!("/session{}", self.session), "");
+            self.web.request("DELETE", &format!("/session{}", self.session), "");
         }
         let _ = self.driver.kill();
         let _ = self.driver.wait();
@@ -146,13 +146,14 @@ fn a_cluster_in_a_browser() {
         env!("CARGO_PKG_VERSION"),
         &format!("cluster version {}", ClusterVersion::LATEST.0),
     ]);
-    let away = cluster.members[2].name.clone();
+    let down = cluster.members[2].name.clone();
     cluster.members[2].kill();
     let row = format!("\tunreachable\t{}", env!("CARGO_PKG_VERSION"));
-    browser.shows(&["1 problem", &format!("{away} is unreachable"), &row]);
+    browser.shows(&["1 problem", &format!("{down} is unreachable"), &row]);
     cluster.members[2].start();
 
-    // Keys: as folders, with their history, changed only if nobody else has changed them.
+    // The keys tab shows prefixes as folders and a key's history, and detects a concurrent change
+    // on save.
     let ctl = cluster.members[0].ctl();
     let run = |args: &[&str]| assert_eq!(ctl.run(args).code, 0, "{args:?}");
     for (key, value) in
@@ -178,7 +179,7 @@ fn a_cluster_in_a_browser() {
     browser.click("Delete this key?");
     browser.shows(&["This key no longer exists"]);
 
-    // With users, each sees what is his.
+    // With auth enabled, a user sees only the keys that their roles permit.
     for args in [
         &["user", "add", "root:pw"][..],
         &["user", "grant-role", "root", "root"],

@@ -1,5 +1,5 @@
-//! The operator's commands, typed into Debian's `etcdctl` against real processes, compared text
-//! by text. Run on one member and on three.
+//! Runs an operator's commands with Debian's `etcdctl` against clusters of one and three members,
+//! and checks the exact output.
 
 use crate::harness::{Cluster, Etcdctl};
 use quorate_requires::requires;
@@ -14,7 +14,7 @@ fn one_member() {
     every_command(&Cluster::start("one", 1, &[]));
 }
 
-/// With the etcdctl beside `QUORATE_ETCD`, because 3.4 lacks the flag.
+/// Uses the etcdctl next to `QUORATE_ETCD`, because etcdctl 3.4 lacks `--count-only`.
 #[requires(etcd)]
 #[test]
 fn count_only() {
@@ -91,7 +91,7 @@ fn ranges(ctl: &Etcdctl) {
         ctl.ok(&["get", "r/", "--prefix", "--sort-by=key", "--order=DESCEND"]),
         "r/c\n2\nr/b\n1\nr/a\n3\n"
     );
-    // A read in the past: the revision before `r/a` changed.
+    // Read at a past revision, from before `r/a` changed.
     let revision = revision_of(ctl, "r/a");
     ctl.ok(&["put", "r/a", "new"]);
     assert_eq!(ctl.ok(&["get", "r/a"]), "r/a\nnew\n");
@@ -101,7 +101,7 @@ fn ranges(ctl: &Etcdctl) {
     assert!(json.contains("\"version\":2"), "{json}");
 }
 
-/// The header revision of a read, from etcdctl's `fields` form.
+/// Returns the mod revision of `key`, parsed from etcdctl's `fields` output.
 fn revision_of(ctl: &Etcdctl, key: &str) -> i64 {
     field(&ctl.ok(&["get", key, "-w", "fields"]), "ModRevision")
 }
@@ -127,13 +127,13 @@ fn transactions(ctl: &Etcdctl) {
 }
 
 /// A running `etcdctl watch` whose lines arrive on a channel.
-struct Watching {
+struct WatchProcess {
     child: Child,
     lines: mpsc::Receiver<String>,
 }
 
-impl Watching {
-    fn start(ctl: &Etcdctl, args: &[&str]) -> Watching {
+impl WatchProcess {
+    fn start(ctl: &Etcdctl, args: &[&str]) -> WatchProcess {
         let mut child = ctl
             .command(args)
             .stdin(Stdio::null())
@@ -150,7 +150,7 @@ impl Watching {
                 }
             }
         });
-        Watching { child, lines }
+        WatchProcess { child, lines }
     }
     fn expect(&self, lines: &[&str]) {
         for &line in lines {
@@ -160,7 +160,7 @@ impl Watching {
     }
 }
 
-impl Drop for Watching {
+impl Drop for WatchProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -170,11 +170,11 @@ impl Drop for Watching {
 fn watches(ctl: &Etcdctl) {
     ctl.ok(&["put", "w/a", "1"]);
     let first = revision_of(ctl, "w/a");
-    // From the past: the history is replayed, so there is no race with the start.
-    let past = Watching::start(ctl, &["watch", "w/", "--prefix", &format!("--rev={first}")]);
+    // This watch starts at a past revision, so its startup cannot race with the puts.
+    let past = WatchProcess::start(ctl, &["watch", "w/", "--prefix", &format!("--rev={first}")]);
     past.expect(&["PUT", "w/a", "1"]);
     let with_previous =
-        Watching::start(ctl, &["watch", "w/a", "--prev-kv", &format!("--rev={}", first + 1)]);
+        WatchProcess::start(ctl, &["watch", "w/a", "--prev-kv", &format!("--rev={}", first + 1)]);
     ctl.ok(&["put", "w/b", "2"]);
     past.expect(&["PUT", "w/b", "2"]);
     ctl.ok(&["put", "w/a", "3"]);
@@ -183,8 +183,8 @@ fn watches(ctl: &Etcdctl) {
     ctl.ok(&["del", "w/a"]);
     past.expect(&["DELETE", "w/a", ""]);
     with_previous.expect(&["DELETE", "w/a", "3", "w/a", ""]);
-    // From now on: a marker shows when the watch has begun.
-    let now = Watching::start(ctl, &["watch", "w/now"]);
+    // This watch starts at the current revision, so put a marker until the watch sees it.
+    let now = WatchProcess::start(ctl, &["watch", "w/now"]);
     for attempt in 0.. {
         assert!(attempt < 100, "the watch never saw a put");
         ctl.ok(&["put", "w/now", "marker"]);
@@ -217,7 +217,7 @@ fn leases(ctl: &Etcdctl) {
     assert_eq!(ctl.ok(&["lease", "list"]), "found 0 leases\n");
     ctl.run(&["lease", "revoke", &id]).fails("etcdserver: requested lease not found");
     ctl.run(&["put", "l/key", "x", "--lease=1234"]).fails("etcdserver: requested lease not found");
-    // One that expires by itself takes its key along.
+    // A lease that expires deletes its key.
     let granted = ctl.ok(&["lease", "grant", "2"]);
     let id = granted.split_whitespace().nth(1).unwrap_or_default().to_string();
     ctl.ok(&["put", "l/short", "gone soon", &format!("--lease={id}")]);
@@ -312,7 +312,7 @@ fn maintenance(cluster: &Cluster, ctl: &Etcdctl) {
     assert_eq!(ctl.ok(&["alarm", "list"]), "");
 }
 
-/// The cells of a table's line; etcdctl draws with ASCII or with box characters.
+/// Splits a table row into cells. etcdctl draws tables with ASCII or with box characters.
 fn cells(line: &str) -> Vec<&str> {
     line.split(['|', '│']).map(str::trim).collect()
 }
@@ -329,7 +329,7 @@ fn errors(ctl: &Etcdctl) {
     let many: String = (0..129).map(|n| format!("put many/{n} x\n")).collect();
     let ran = ctl.run_with_input(&["txn"], &format!("\n{many}\n\n"));
     ran.fails("etcdserver: too many operations in txn request");
-    // Larger than a request may be, smaller than what gRPC lets in.
+    // The value exceeds the maximum request size, but not gRPC's maximum message size.
     let large = "x".repeat(1_600_000);
     let ran = ctl.run_with_input(&["put", "large"], &large);
     ran.fails("etcdserver: request is too large");

@@ -1,6 +1,6 @@
-//! Three real processes under `kill -9`, a member that comes back far behind, and the loss of
-//! the quorum. `kill -9` keeps the page cache, so this proves recovery, not fsync: durability is
-//! the simulator's to prove.
+//! Tests a three-member cluster under `kill -9`, with a member that returns far behind, and without
+//! a quorum. `kill -9` preserves the page cache, so these tests cover recovery but not fsync. The
+//! simulator covers durability.
 
 use crate::client::Client;
 use crate::harness::{Cluster, runtime};
@@ -10,15 +10,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long the chaos lasts: 30 s when shown, shorter in the ordinary run.
+/// Returns how many seconds to keep killing leaders. The default is short; set
+/// `QUORATE_CHAOS_SECONDS=30` for a demonstration.
 fn chaos_seconds() -> u64 {
     std::env::var("QUORATE_CHAOS_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(12)
 }
 
-/// The index of the member that leads, asked of the members themselves.
+/// Returns the index of the member that reports itself as the leader.
 async fn leader(clients: &[Client]) -> Option<usize> {
     for (at, client) in clients.iter().enumerate() {
-        if client.leads().await {
+        if client.is_leader().await {
             return Some(at);
         }
     }
@@ -80,7 +81,7 @@ fn no_acknowledged_write_is_lost_while_leaders_are_killed() {
         assert!(kills >= 2, "the leader was killed only {kills} times");
         assert!(acknowledged.len() > 100, "only {} writes", acknowledged.len());
 
-        // Nothing acknowledged is lost, and no two writes got one revision.
+        // No acknowledged write is lost, and no two writes share a revision.
         let newest = clients[0].all("chaos/").await.expect("a linearizable read");
         let revision = newest.header.map_or(0, |h| h.revision);
         let stored: BTreeMap<String, (String, i64)> = newest
@@ -97,13 +98,13 @@ fn no_acknowledged_write_is_lost_while_leaders_are_killed() {
             let earlier = revisions.insert(*revision, key.clone());
             assert_eq!(earlier, None, "revision {revision} was given twice");
         }
-        // No revision is skipped: every one between the first and the last write is a key's.
+        // No revision is skipped: each one from the first to the last write belongs to a key.
         let mut all: Vec<i64> = newest.kvs.iter().map(|kv| kv.mod_revision).collect();
         all.sort_unstable();
         for pair in all.windows(2) {
             assert_eq!(pair[0] + 1, pair[1], "a revision is missing");
         }
-        // All members hold the same at the same revision.
+        // All members have the same hash at the same revision.
         let mut hashes = Vec::new();
         for client in &clients {
             client.all("chaos/").await.expect("a linearizable read catches the member up");
@@ -123,11 +124,12 @@ fn a_write_through_a_follower_outlives_the_leader() {
     let mut cluster = Cluster::start("forward", 3, &[]);
     runtime().block_on(async {
         let clients = Client::of(&cluster);
-        let leads = leader(&clients).await.expect("a leader");
-        let follower = &clients[(leads + 1) % 3];
+        let leader_index = leader(&clients).await.expect("a leader");
+        let follower = &clients[(leader_index + 1) % 3];
         follower.put("f/before", "1").await.expect("a put with a leader");
-        cluster.members[leads].kill();
-        // The follower has noticed by now that the stream is gone; nobody has been elected yet.
+        cluster.members[leader_index].kill();
+        // After this pause the follower has seen its connection close, but no leader is elected
+        // yet.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let begun = Instant::now();
         follower.put("f/after", "2").await.expect("the next leader takes the write");
@@ -174,10 +176,10 @@ fn a_member_far_behind_catches_up_by_snapshot_while_writes_go_on() {
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime(), async {
         let clients = Client::of(&cluster);
-        let leads = leader(&clients).await.expect("a leader");
-        let away = (leads + 1) % 3;
-        cluster.members[away].kill();
-        // Txns of 100 puts: the log grows by entries, the store by keys.
+        let leader_index = leader(&clients).await.expect("a leader");
+        let lagging = (leader_index + 1) % 3;
+        cluster.members[lagging].kill();
+        // Batch 100 puts per txn, to fill the store with few Raft log entries.
         let value = "v".repeat(100);
         for chunk in 0..count / 100 {
             let puts = (0..100).map(|n| pb::RequestOp {
@@ -188,14 +190,15 @@ fn a_member_far_behind_catches_up_by_snapshot_while_writes_go_on() {
                 })),
             });
             let request = pb::TxnRequest { success: puts.collect(), ..Default::default() };
-            clients[leads].txn(request).await.expect("a txn with a quorum");
+            clients[leader_index].txn(request).await.expect("a txn with a quorum");
         }
-        // Beyond what is kept for slow followers, so that only a snapshot can help. A log is
-        // trimmed up to the older of two checkpoints, and those have a second between them.
+        // Write more entries than are retained for slow followers, so that the member needs a Raft
+        // snapshot. The Raft log is trimmed up to the older of two checkpoints, which are a second
+        // apart.
         for round in 0..4 {
             let mut tasks = Vec::new();
             for writer in 0..32 {
-                let client = clients[leads].clone();
+                let client = clients[leader_index].clone();
                 tasks.push(tokio::task::spawn_local(async move {
                     for n in 0..100 {
                         let key = format!("small/{round}/{writer}/{n}");
@@ -208,8 +211,8 @@ fn a_member_far_behind_catches_up_by_snapshot_while_writes_go_on() {
             }
             tokio::time::sleep(Duration::from_millis(1_200)).await;
         }
-        let going_on = tokio::task::spawn_local({
-            let client = clients[leads].clone();
+        let background_writes = tokio::task::spawn_local({
+            let client = clients[leader_index].clone();
             async move {
                 for n in 0..300 {
                     client.put(&format!("meanwhile/{n}"), "x").await.expect("a put");
@@ -217,17 +220,17 @@ fn a_member_far_behind_catches_up_by_snapshot_while_writes_go_on() {
                 }
             }
         });
-        cluster.members[away].start();
-        cluster.members[away].serves();
-        going_on.await.expect("writes go on meanwhile");
-        let newest = clients[away].all("meanwhile/").await.expect("a linearizable read");
+        cluster.members[lagging].start();
+        cluster.members[lagging].wait_until_serving();
+        background_writes.await.expect("writes go on meanwhile");
+        let newest = clients[lagging].all("meanwhile/").await.expect("a linearizable read");
         assert_eq!(newest.count, 300);
         let revision = newest.header.map_or(0, |h| h.revision);
-        let here = clients[away].hash_kv(revision).await.expect("a hash");
-        let there = clients[leads].hash_kv(revision).await.expect("a hash");
+        let here = clients[lagging].hash_kv(revision).await.expect("a hash");
+        let there = clients[leader_index].hash_kv(revision).await.expect("a hash");
         assert_eq!(here.hash, there.hash);
         if crate::harness::is_quorate() {
-            let log = cluster.members[away].log_text();
+            let log = cluster.members[lagging].log_text();
             assert!(log.contains("applied snapshot"), "no snapshot was needed: {log}");
         }
     });

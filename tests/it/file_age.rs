@@ -15,14 +15,15 @@ fn metric(member: &Member, name: &str) -> f64 {
 async fn a_copy_taken_during_steady_writes_restores_them() {
     let cluster = Cluster::start("file-age", 1, &[]);
     let (member, client) = (&cluster.members[0], Client::new(&cluster.endpoints()));
-    let saved = || metric(member, "quorate_disk_written_bytes_total{cause=\"requests\"}");
-    // The member is never idle. Of two checkpoints that end after a write, the second began after it.
+    let checkpoint_bytes = || metric(member, "quorate_disk_written_bytes_total{cause=\"requests\"}");
+    // Keep the member busy until two checkpoints have finished after the 20th write. The second one
+    // must have begun after that write.
     let (began, mut written) = (Instant::now(), 0);
-    let (mut checkpoints, mut before, mut greatest_age) = (0, saved(), 0.0_f64);
+    let (mut checkpoints, mut before, mut greatest_age) = (0, checkpoint_bytes(), 0.0_f64);
     while checkpoints < 2 {
         client.put(&format!("k/{written:05}"), "v").await.expect("a put");
         written += 1;
-        let now = saved();
+        let now = checkpoint_bytes();
         checkpoints += u32::from(written > 20 && now > before);
         before = now;
         greatest_age = greatest_age.max(metric(member, "quorate_store_file_age_seconds"));
@@ -47,7 +48,7 @@ async fn a_copy_taken_during_steady_writes_restores_them() {
         .expect("the tool runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     restored.start();
-    restored.serves();
+    restored.wait_until_serving();
     let found = Client::new(&restored.client()).all("k/").await.expect("a range").count;
     assert!((20..=written).contains(&found), "{found} of {written} keys");
 

@@ -11,7 +11,7 @@ fn start(name: &str, extra: &[&str]) -> (Cluster, Web) {
     (cluster, web)
 }
 
-/// The ids that every header begins with, as text.
+/// Returns the cluster ID, member ID and Raft term of the response header, as strings.
 fn ids(web: &Web) -> (String, String, String) {
     let status = web.ok("/v3/maintenance/status", "{}");
     let text = |name: &str| status["header"][name].as_str().expect(name).to_string();
@@ -100,38 +100,38 @@ fn bodies_to_the_letter() {
     assert_eq!(status, 400);
     for body in ["{", "[]", "nonsense", r#"{"key":"Zm9v"#] {
         for path in ["/v3/kv/put", "/v3/watch", "/v3/lease/keepalive", "/v3/election/observe"] {
-            let answer = web.ask("POST", path, body);
+            let answer = web.request("POST", path, body);
             assert_eq!((answer.status, answer.json()["code"].as_i64()), (400, Some(3)), "{path}");
         }
     }
-    let answer = web.ask("GET", "/v3/kv/range", "");
+    let answer = web.request("GET", "/v3/kv/range", "");
     assert_eq!(
         (answer.status, answer.body.as_str()),
         (501, r#"{"code":12,"message":"Method Not Allowed"}"#)
     );
     assert_eq!(answer.header("content-type"), Some("application/json"));
-    // As a browser asks whether its page may.
-    let answer = web.ask("OPTIONS", "/v3/kv/range", "");
+    // A browser's CORS preflight request.
+    let answer = web.request("OPTIONS", "/v3/kv/range", "");
     assert_eq!((answer.status, answer.header("access-control-allow-origin")), (200, Some("*")));
-    // The largest message is bounded however it is spelled.
+    // The maximum message size also applies to JSON requests.
     for path in ["/v3/kv/put", "/v3/watch"] {
         let large = json!({ "key": "A".repeat(6 << 20) }).to_string();
-        let answer = web.ask("POST", path, &large);
+        let answer = web.request("POST", path, &large);
         assert_eq!((answer.status, answer.json()["code"].as_i64()), (429, Some(8)), "{path}");
     }
     let large = json!({ "key": b64("k"), "value": "A".repeat(3 << 20) }).to_string();
-    let answer = web.ask("POST", "/v3/kv/put", &large);
+    let answer = web.request("POST", "/v3/kv/put", &large);
     assert_eq!(
         (answer.status, answer.json()["message"].as_str()),
         (429, Some("grpc: received message larger than max (2359304 vs. 2097152)"))
     );
 }
 
-/// Every path of the table, with what an empty message gets from it on an empty member.
+/// Sends an empty message to every gateway route on a new member, and checks the HTTP status.
 #[test]
 fn every_path_leads_somewhere() {
     let (_cluster, web) = start("gateway-paths", &[]);
-    // What others would wait for a holder or a leader to give up.
+    // The election routes get a name and an unknown lease, so that they fail instead of blocking.
     let body = |path: &str| match path {
         "election/campaign" => r#"{"name":"ZQ==","lease":"12345"}"#,
         "election/leader" => r#"{"name":"ZQ=="}"#,
@@ -186,7 +186,7 @@ fn every_path_leads_somewhere() {
         ("election/leader", 500),
         ("election/resign", 500),
     ] {
-        let answer = web.ask("POST", &format!("/v3/{path}"), body(path));
+        let answer = web.request("POST", &format!("/v3/{path}"), body(path));
         assert_eq!(answer.status, status, "{path}: {}", answer.body);
         if status == 200 && !matches!(path, "lease/keepalive" | "maintenance/defragment") {
             assert!(answer.json()["header"]["member_id"].is_string(), "{path}: {}", answer.body);
@@ -195,7 +195,7 @@ fn every_path_leads_somewhere() {
             assert!(json["code"].is_i64() && json["message"] != "Not Found", "{path}: {json}");
         }
     }
-    // A stream of bytes, once there is one.
+    // A snapshot is a stream of bytes; 501 is accepted from a server that does not implement it.
     let (status, text) = web.post("/v3/maintenance/snapshot", "{}");
     assert!(status == 200 || status == 501 && text.starts_with("{\"error\":"), "{text}");
     let (status, text) = web.post("/v3/maintenance/downgrade", "{}");
@@ -214,7 +214,7 @@ fn watches_are_told_line_by_line() {
     for value in ["one", "two"] {
         web.ok("/v3/kv/put", &json!({ "key": b64("a"), "value": b64(value) }).to_string());
     }
-    // Several requests on one connection, the second watch from the past.
+    // Send two requests in one body. The second watch starts at a past revision.
     let body = [
         json!({ "create_request": { "key": b64("a"), "prev_kv": true } }).to_string(),
         json!({ "create_request": { "key": b64("a"), "start_revision": "2" } }).to_string(),
@@ -230,7 +230,7 @@ fn watches_are_told_line_by_line() {
     let past = result(&mut stream);
     assert_eq!(past["watch_id"], "1");
     let values: Vec<_> = past["events"].as_array().expect("events").iter().collect();
-    // A put is the zero of its enum, and left out.
+    // PUT is the enum's zero value, so the event's `type` is omitted.
     assert_eq!(
         *values[0],
         json!({ "kv": { "key": "YQ==", "create_revision": "2", "mod_revision": "2",
@@ -238,16 +238,16 @@ fn watches_are_told_line_by_line() {
     );
     assert_eq!(values.len(), 2);
     web.ok("/v3/kv/deleterange", r#"{"key":"YQ=="}"#);
-    let mut told = [result(&mut stream), result(&mut stream)];
-    told.sort_by_key(|line| line.get("watch_id").is_some());
+    let mut responses = [result(&mut stream), result(&mut stream)];
+    responses.sort_by_key(|line| line.get("watch_id").is_some());
     assert_eq!(
-        told[0]["events"],
+        responses[0]["events"],
         json!([{ "type": "DELETE", "kv": { "key": "YQ==", "mod_revision": "4" },
                  "prev_kv": { "key": "YQ==", "create_revision": "2", "mod_revision": "3",
                               "version": "2", "value": b64("two") } }])
     );
     assert_eq!(
-        told[1]["events"],
+        responses[1]["events"],
         json!([{ "type": "DELETE", "kv": { "key": "YQ==", "mod_revision": "4" } }])
     );
     let watchers = |expected: &str| {
@@ -261,11 +261,11 @@ fn watches_are_told_line_by_line() {
         panic!("never {expected} watchers");
     };
     watchers("2");
-    // Who goes away watches no more.
+    // Closing the connection cancels its watchers.
     drop(stream);
     watchers("0");
 
-    // Created and canceled, in one body; then the compacted past.
+    // Create and cancel a watch in one body. Then watch from a compacted revision.
     let body = r#"{"create_request":{"key":"YQ=="}}{"cancel_request":{"watch_id":0}}"#;
     let mut stream = web.open("POST", "/v3/watch", body);
     assert_eq!(result(&mut stream)["created"], true);
@@ -283,7 +283,7 @@ fn leases_locks_and_elections() {
     let (_cluster, web) = start("gateway-leases", &[]);
     let grant = || web.ok("/v3/lease/grant", r#"{"TTL":60}"#)["ID"].clone();
     let lease = grant();
-    // One line for each request, and the answer's end with the requests'.
+    // Each request gets one line, and the response ends when the request body does.
     let body = format!("{{\"ID\":{lease}}}\n{{\"ID\":\"1\"}}\n");
     let mut stream = web.open("POST", "/v3/lease/keepalive", &body);
     let kept = result(&mut stream);
@@ -292,24 +292,24 @@ fn leases_locks_and_elections() {
     assert_eq!((&unknown["ID"], unknown.get("TTL")), (&json!("1"), None));
     assert_eq!(stream.line(), None);
 
-    let ask = json!({ "name": b64("l"), "lease": lease }).to_string();
-    let key = web.ok("/v3/lock/lock", &ask)["key"].clone();
+    let request_body = json!({ "name": b64("l"), "lease": lease }).to_string();
+    let key = web.ok("/v3/lock/lock", &request_body)["key"].clone();
     web.ok("/v3/lock/unlock", &json!({ "key": key }).to_string());
 
-    let ask = json!({ "name": b64("e"), "lease": lease, "value": b64("me") }).to_string();
-    let leader = web.ok("/v3/election/campaign", &ask)["leader"].clone();
+    let request_body = json!({ "name": b64("e"), "lease": lease, "value": b64("me") }).to_string();
+    let leader = web.ok("/v3/election/campaign", &request_body)["leader"].clone();
     assert_eq!((&leader["name"], &leader["lease"]), (&json!(b64("e")), &lease));
     let name = json!({ "name": b64("e") }).to_string();
     let mut observed = web.open("POST", "/v3/election/observe", &name);
     assert_eq!(result(&mut observed)["kv"]["value"], b64("me"));
-    let ask = json!({ "leader": leader, "value": b64("still me") }).to_string();
-    web.ok("/v3/election/proclaim", &ask);
+    let request_body = json!({ "leader": leader, "value": b64("still me") }).to_string();
+    web.ok("/v3/election/proclaim", &request_body);
     assert_eq!(result(&mut observed)["kv"]["value"], b64("still me"));
     let found = web.ok("/v3/election/leader", &name);
     assert_eq!(found["kv"]["value"], b64("still me"));
     web.ok("/v3/election/resign", &json!({ "leader": leader }).to_string());
-    let nobody = r#"{"code":2,"message":"election: no leader"}"#;
-    web.answers("/v3/election/leader", &name, 500, nobody);
+    let no_leader = r#"{"code":2,"message":"election: no leader"}"#;
+    web.assert_response("/v3/election/leader", &name, 500, no_leader);
 }
 
 #[test]
@@ -329,9 +329,9 @@ fn users_by_their_tokens() {
     ok(&web, "/v3/auth/enable", json!({}));
 
     let range = json!({ "key": b64("a") }).to_string();
-    let nobody = r#"{"code":3,"message":"etcdserver: user name is empty"}"#;
-    web.answers("/v3/kv/range", &range, 400, nobody);
-    let answer = web.with("Authorization", "nonsense.1").ask("POST", "/v3/kv/range", &range);
+    let anonymous = r#"{"code":3,"message":"etcdserver: user name is empty"}"#;
+    web.assert_response("/v3/kv/range", &range, 400, anonymous);
+    let answer = web.with("Authorization", "nonsense.1").request("POST", "/v3/kv/range", &range);
     assert_eq!(
         (answer.status, answer.body.as_str()),
         (401, r#"{"code":16,"message":"etcdserver: invalid auth token"}"#)
@@ -340,8 +340,8 @@ fn users_by_their_tokens() {
     let (status, _) = web.post("/v3/auth/authenticate", r#"{"name":"bob","password":"x"}"#);
     assert_eq!(status, 400);
     let token = |name: &str, password: &str| {
-        let asked = json!({ "name": name, "password": password });
-        let answer = ok(&web, "/v3/auth/authenticate", asked);
+        let request = json!({ "name": name, "password": password });
+        let answer = ok(&web, "/v3/auth/authenticate", request);
         answer["token"].as_str().expect("a token").to_string()
     };
     let bob = token("bob", "b");
@@ -351,7 +351,7 @@ fn users_by_their_tokens() {
     }
     let bob = web.with("Grpc-Metadata-Token", &bob);
     let denied = r#"{"code":7,"message":"etcdserver: permission denied"}"#;
-    bob.answers("/v3/kv/put", &range, 403, denied);
+    bob.assert_response("/v3/kv/put", &range, 403, denied);
     let mut stream = bob.open("POST", "/v3/watch", r#"{"create_request":{"key":"Yg=="}}"#);
     let refused = result(&mut stream);
     assert_eq!((&refused["created"], &refused["canceled"]), (&json!(true), &json!(true)));
@@ -372,24 +372,24 @@ fn metadata_reaches_the_service() {
     let mut cluster = Cluster::start("gateway-leaderless", 3, &[]);
     let web = Web::new(&cluster.members[0].client());
     web.ok("/v3/kv/put", r#"{"key":"YQ=="}"#);
-    let careful = web.with("Grpc-Metadata-Hasleader", "true");
+    let require_leader = web.with("Grpc-Metadata-Hasleader", "true");
     let serializable = r#"{"key":"YQ==","serializable":true}"#;
-    careful.ok("/v3/kv/range", serializable);
-    let mut stream = careful.open("POST", "/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
+    require_leader.ok("/v3/kv/range", serializable);
+    let mut stream = require_leader.open("POST", "/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
     assert_eq!(result(&mut stream)["created"], true);
     cluster.members[1..].iter_mut().for_each(Member::kill);
-    // The stream ends with an error of its own once the leader is missed.
+    // Once the member has lost its leader, the stream ends with an error line.
     let last = stream.line().expect("a last line");
     assert_eq!(last, json!({ "error": { "code": 14, "message": "etcdserver: no leader" } }));
     assert_eq!(stream.line(), None);
     let leaderless = r#"{"code":14,"message":"etcdserver: no leader"}"#;
-    careful.answers("/v3/kv/range", serializable, 503, leaderless);
+    require_leader.assert_response("/v3/kv/range", serializable, 503, leaderless);
     web.ok("/v3/kv/range", serializable);
     let watch = r#"{"create_request":{"key":"YQ=="}}"#;
-    careful.answers("/v3/watch", watch, 503, &format!("{{\"error\":{leaderless}}}\n"));
+    require_leader.assert_response("/v3/watch", watch, 503, &format!("{{\"error\":{leaderless}}}\n"));
 }
 
-/// An answer that is too long to be held is written as it comes.
+/// A response that is too large to buffer is streamed, and must still be valid JSON.
 #[test]
 fn a_long_answer_is_json_all_the_same() {
     let (_cluster, web) = start("gateway-long", &[]);

@@ -1,7 +1,7 @@
-//! Real processes for the product tests: members on loopback, and `etcdctl` against them.
+//! Test harness that runs members as real processes on loopback, and `etcdctl` against them.
 //!
-//! `QUORATE_TEST_SERVER=/path/to/etcd` runs the same tests against another server: that is how
-//! the expected texts were checked against etcd itself.
+//! `QUORATE_TEST_SERVER=/path/to/etcd` runs the same tests against another server, which is how the
+//! expected texts are checked against etcd itself.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 
-/// The slowest of machines has done it by then.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for waits that are expected to succeed, long enough for the slowest machine.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A folder that goes away with the test, unless the test fails: then it stays for a look.
+/// A temporary directory that is removed on drop. If the test fails, it is kept for inspection.
 pub struct TempDir(pub PathBuf);
 
 impl TempDir {
@@ -51,7 +51,7 @@ pub fn server_binary() -> PathBuf {
     }
 }
 
-/// A directory with the one binary under each of its names.
+/// Returns a directory of symlinks to the binary, named `quorate`, `quoratectl` and `quorateutl`.
 pub fn tools() -> &'static Path {
     static DIR: OnceLock<PathBuf> = OnceLock::new();
     DIR.get_or_init(|| {
@@ -66,13 +66,13 @@ pub fn tools() -> &'static Path {
     })
 }
 
-/// Whether the tests run against Quorate itself (and not the server they were checked with).
+/// Returns whether the tests run against Quorate, rather than against `QUORATE_TEST_SERVER`.
 pub fn is_quorate() -> bool {
     std::env::var_os("QUORATE_TEST_SERVER").is_none()
 }
 
-/// A port that was free a moment ago, below the range the kernel hands out by itself, so that
-/// no outgoing connection takes it in between. Each test process has its own slice.
+/// Returns a port that was free a moment ago. It is below the kernel's ephemeral range, so that no
+/// outgoing connection takes it in the meantime. Each test process starts at its own offset.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let slice = 12_000 + (std::process::id() % 160) * 100;
@@ -86,18 +86,19 @@ pub fn free_port() -> u16 {
     panic!("no free port on 127.0.0.1");
 }
 
-/// For a test that is not async itself.
+/// Returns a single-threaded Tokio runtime, for tests that are not async themselves.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
-/// To `host:port`. Connects when first used, and again after the server was away.
+/// Returns a gRPC channel to `host:port`. It connects on first use, and reconnects after the server
+/// was down.
 pub fn channel(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("our own address");
     endpoint.connect_timeout(Duration::from_secs(2)).connect_lazy()
 }
 
-/// One member: how to start it, and the process while it runs.
+/// A member's launch configuration, and its process while it runs.
 pub struct Member {
     pub binary: PathBuf,
     pub name: String,
@@ -105,16 +106,17 @@ pub struct Member {
     pub peer_port: u16,
     pub data_dir: PathBuf,
     pub log: PathBuf,
-    /// How many files the process may have open; `None` is as many as the tests may.
+    /// Limit on the process's open files. `None` inherits the limit of the test process.
     pub files_max: Option<u32>,
-    /// The whole environment of the process; `None` is the tests' own.
+    /// The complete environment of the process. `None` inherits that of the test process.
     pub env: Option<Vec<(&'static str, String)>>,
     pub args: Vec<String>,
     child: Option<Child>,
 }
 
 impl Member {
-    /// A member with data and log below `dir`; `ports` are the clients' and the peers'.
+    /// Configures a member whose data directory and log file are in `dir`. `ports` is the client
+    /// port and the peer port.
     pub fn new(
         dir: &Path,
         name: &str,
@@ -166,7 +168,7 @@ impl Member {
     pub fn peer_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.peer_port)
     }
-    /// `name=URL`, as in `--initial-cluster`.
+    /// Returns this member's `name=URL` entry for `--initial-cluster`.
     pub fn initial(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
@@ -175,16 +177,16 @@ impl Member {
         let at = self.args.iter().position(|arg| arg == flag).expect("a flag of `Member::new`");
         self.args[at + 1] = value.to_string();
     }
-    /// Where the other members find it from the next start on.
+    /// Sets the listen and advertised peer URL for the next start.
     pub fn set_peer_url(&mut self, url: &str) {
         self.set_flag("--listen-peer-urls", url);
         self.set_flag("--initial-advertise-peer-urls", url);
     }
-    /// One more flag from the next start on.
+    /// Appends an argument to the command line of later starts.
     pub fn add_flag(&mut self, flag: &str) {
         self.args.push(flag.to_string());
     }
-    /// How the process has ended by itself, if it does in time.
+    /// Waits up to `limit` for the process to exit. Returns `None` if it is still running.
     pub fn ends_within(&mut self, limit: Duration) -> Option<ExitStatus> {
         let child = self.child.as_mut().expect("the member runs");
         let begun = Instant::now();
@@ -197,8 +199,8 @@ impl Member {
         }
         None
     }
-    /// Waits for the process to end by itself.
-    pub fn wait_end(&mut self, limit: Duration) -> ExitStatus {
+    /// Waits for the process to exit, and panics if that takes longer than `limit`.
+    pub fn wait_for_exit(&mut self, limit: Duration) -> ExitStatus {
         self.ends_within(limit).unwrap_or_else(|| {
             panic!("{} did not end within {limit:?}\n{}", self.name, self.log_text())
         })
@@ -222,7 +224,7 @@ impl Member {
             .append(true)
             .open(&self.log)
             .expect("the log file opens");
-        // What it writes without having been told where stays with the test.
+        // Run in the test's directory, so that files written to default paths end up there.
         let folder = self.log.parent().expect("the log is in a folder");
         let binary = std::fs::canonicalize(&self.binary).unwrap_or_else(|_| self.binary.clone());
         let mut command = match self.files_max {
@@ -247,39 +249,39 @@ impl Member {
             .expect("the server binary starts");
         self.child = Some(child);
     }
-    /// SIGKILL, at once.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
             let _ = child.wait();
         }
     }
-    /// SIGTERM.
+    /// Sends SIGTERM without waiting for the process to exit.
     pub fn ask_to_end(&self) {
         let sent = Command::new("kill").arg("-TERM").arg(self.pid().to_string()).status();
         assert!(sent.is_ok_and(|s| s.success()), "the signal was not sent");
     }
-    /// SIGTERM, and how the process ended and how long it took.
+    /// Sends SIGTERM and waits. Returns the exit status and how long the shutdown took.
     pub fn terminate(&mut self) -> (ExitStatus, Duration) {
         let begun = Instant::now();
         self.ask_to_end();
-        (self.wait_end(Duration::from_secs(20)), begun.elapsed())
+        (self.wait_for_exit(Duration::from_secs(20)), begun.elapsed())
     }
     pub fn log_text(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
-    /// Waits for one line of the log that has all of `parts`.
-    pub fn says(&self, parts: &[&str]) {
+    /// Waits until one line of the member's log output contains all of `parts`.
+    pub fn wait_for_log(&self, parts: &[&str]) {
         let begun = Instant::now();
         let is_it = |line: &str| parts.iter().all(|part| line.contains(part));
         while !self.log_text().lines().any(is_it) {
-            assert!(begun.elapsed() < PATIENCE, "no line with {parts:?} in\n{}", self.log_text());
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "no line with {parts:?} in\n{}", self.log_text());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
-    /// Waits until it answers a linearizable read.
-    pub fn serves(&self) {
-        wait_serving(&self.client(), PATIENCE)
+    /// Waits until the member serves linearizable reads, as reported by `/health`.
+    pub fn wait_until_serving(&self) {
+        wait_serving(&self.client(), WAIT_TIMEOUT)
             .unwrap_or_else(|text| panic!("{}: {text}\n{}", self.name, self.log_text()));
     }
 }
@@ -308,11 +310,12 @@ impl Cluster {
         cluster
     }
 
-    /// One member, and the port at which clients are in a keyspace that is not the default one.
+    /// Starts one member with a named keyspace. Also returns the address of that keyspace's own
+    /// client port.
     pub fn with_keyspace(name: &str, extra: &[&str]) -> (Cluster, String) {
         let address = format!("127.0.0.1:{}", free_port());
         let listen = format!("inner=http://{address}");
-        // With a domain its clients are told addresses.
+        // With `--keyspace-domain`, the keyspace's member list includes client URLs.
         let own = ["--listen-keyspace-urls", &listen, "--keyspace-domain", "kv.test"];
         let flags = [extra, &own].concat();
         let cluster = Cluster::start(name, 1, &flags);
@@ -347,7 +350,7 @@ impl Cluster {
 
     /// Waits until every running member answers a linearizable read.
     pub fn wait_ready(&self) {
-        self.members.iter().filter(|m| m.is_running()).for_each(Member::serves);
+        self.members.iter().filter(|m| m.is_running()).for_each(Member::wait_until_serving);
     }
 }
 
@@ -369,12 +372,12 @@ pub fn http_get(address: &str, path: &str) -> Result<(u16, String), String> {
     http(address, "GET", path, "")
 }
 
-/// One HTTP/1.1 request: status and body.
-pub fn http(address: &str, how: &str, path: &str, json: &str) -> Result<(u16, String), String> {
+/// Sends one HTTP/1.1 request, and returns the status and the body.
+pub fn http(address: &str, method: &str, path: &str, json: &str) -> Result<(u16, String), String> {
     let mut socket = std::net::TcpStream::connect(address).map_err(|e| e.to_string())?;
     socket.set_read_timeout(Some(Duration::from_secs(10))).map_err(|e| e.to_string())?;
     let request = format!(
-        "{how} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\n\
+        "{method} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n{json}",
         json.len()
     );
@@ -385,10 +388,10 @@ pub fn http(address: &str, how: &str, path: &str, json: &str) -> Result<(u16, St
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| format!("no status: {head:?}"))?;
     let is_chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-    Ok((status, if is_chunked { unchunked(body)? } else { body.to_string() }))
+    Ok((status, if is_chunked { decode_chunked(body)? } else { body.to_string() }))
 }
 
-fn unchunked(mut rest: &str) -> Result<String, String> {
+fn decode_chunked(mut rest: &str) -> Result<String, String> {
     let mut body = String::new();
     loop {
         let (size, after) = rest.split_once("\r\n").ok_or("a chunk without a size")?;
@@ -401,7 +404,7 @@ fn unchunked(mut rest: &str) -> Result<String, String> {
     }
 }
 
-/// What a command line printed.
+/// The output and exit code of a finished command.
 #[derive(Debug)]
 pub struct Ran {
     pub stdout: String,
@@ -420,7 +423,7 @@ impl From<Output> for Ran {
 }
 
 impl Ran {
-    /// It ended with an error that names `text`.
+    /// Asserts that the command failed and that its stderr contains `text`.
     #[track_caller]
     pub fn fails(&self, text: &str) {
         assert_ne!(self.code, 0, "{self:?}");
@@ -428,14 +431,14 @@ impl Ran {
     }
 }
 
-/// The etcd that `QUORATE_ETCD` names. The test needs `#[requires(etcd)]`.
+/// Returns the path of the etcd binary in `QUORATE_ETCD`. The test needs `#[requires(etcd)]`.
 pub fn etcd_server() -> PathBuf {
     std::env::var_os("QUORATE_ETCD")
         .expect("QUORATE_ETCD names an etcd (benches/get-etcd.sh)")
         .into()
 }
 
-/// `QUORATE_ETCDCTL` names another etcdctl than the one on the path.
+/// Returns the etcdctl to run: `QUORATE_ETCDCTL` if set, otherwise the one on the `PATH`.
 fn etcdctl_binary() -> std::ffi::OsString {
     std::env::var_os("QUORATE_ETCDCTL").unwrap_or_else(|| "etcdctl".into())
 }
@@ -469,7 +472,7 @@ impl Etcdctl {
             .expect("etcdctl reads its input");
         child.wait_with_output().expect("etcdctl ends").into()
     }
-    /// Runs and expects success; what it printed comes back.
+    /// Runs etcdctl, asserts that it succeeds, and returns its stdout.
     pub fn ok(&self, args: &[&str]) -> String {
         let ran = self.run(args);
         assert!(ran.code == 0, "etcdctl {args:?} failed: {ran:?}");

@@ -1,5 +1,5 @@
-//! The HTTP pages beside gRPC and the gateway: health in all its options, the version, and what
-//! /metrics has of etcd's names.
+//! Tests the plain HTTP endpoints: the health checks with all their options, `/version`, and the
+//! etcd-compatible names in `/metrics`.
 
 use crate::harness::{Cluster, Member};
 use crate::web::Web;
@@ -33,14 +33,14 @@ fn health_and_its_options() {
     assert_eq!(page("/livez/serializable_read"), ok("ok\n"));
     for path in ["/health", "/livez", "/readyz", "/readyz/non_learner", "/version"] {
         for method in ["POST", "PUT", "HEAD"] {
-            let answer = web.ask(method, path, "");
+            let answer = web.request(method, path, "");
             assert_eq!((answer.status, answer.header("allow")), (405, Some("GET")), "{path}");
         }
     }
     for path in ["/", "/readyz/nonsense", "/livez/non_learner", "/debug/pprof/", "/v2/keys"] {
         assert_eq!(page(path), (404, "404 page not found\n".to_string()), "{path}");
     }
-    let version = web.ask("GET", "/version", "");
+    let version = web.request("GET", "/version", "");
     assert_eq!(version.header("content-type"), Some("application/json"));
     assert_eq!(
         version.json(),
@@ -48,41 +48,41 @@ fn health_and_its_options() {
                 "storage": "3.6.0" })
     );
 
-    let vars = web.ask("GET", "/debug/vars", "").json();
+    let vars = web.request("GET", "/debug/vars", "").json();
     assert!(vars["file_descriptor_limit"].as_f64().is_some_and(|max| max >= 1.0), "{vars}");
     let raft = &vars["raft.status"];
     assert!(raft["term"].as_u64().is_some_and(|term| term > 0), "{vars}");
     assert!(["StateLeader", "StateFollower"].map(|role| json!(role)).contains(&raft["raftState"]));
 
-    // Alarms: no space is no reason to be restarted, corruption is none to be asked.
+    // Either alarm fails `/health`, but only CORRUPT fails `/readyz`.
     let member = web.ok("/v3/maintenance/status", "{}")["header"]["member_id"].clone();
     let alarm = |action: &str, kind: &str| {
         let body = json!({ "action": action, "memberID": member, "alarm": kind });
         web.ok("/v3/maintenance/alarm", &body.to_string());
     };
     alarm("ACTIVATE", "NOSPACE");
-    let sick = |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
-    assert_eq!(page("/health"), sick("ALARM NOSPACE"));
+    let unhealthy = |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
+    assert_eq!(page("/health"), unhealthy("ALARM NOSPACE"));
     assert_eq!(page("/health?exclude=NOSPACE"), ok(r#"{"health":"true","reason":""}"#));
     assert_eq!(page("/readyz"), ok("ok\n"));
     alarm("DEACTIVATE", "NOSPACE");
     alarm("ACTIVATE", "CORRUPT");
-    assert_eq!(page("/health?exclude=NOSPACE"), sick("ALARM CORRUPT"));
+    assert_eq!(page("/health?exclude=NOSPACE"), unhealthy("ALARM CORRUPT"));
     let (status, text) = page("/readyz");
     assert_eq!(status, 503);
     assert!(text.starts_with("[-]data_corruption failed: alarm activated: CORRUPT\n"), "{text}");
     assert!(text.ends_with("[+]serializable_read ok\n\n"), "{text}");
     alarm("DEACTIVATE", "CORRUPT");
 
-    // Without a quorum the member lives, and is not ready.
+    // Without a quorum the member is live but not ready.
     cluster.members[1..].iter_mut().for_each(Member::kill);
     for _ in 0..200 {
-        if page("/health") == sick("RAFT NO LEADER") {
+        if page("/health") == unhealthy("RAFT NO LEADER") {
             break;
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert_eq!(page("/health"), sick("RAFT NO LEADER"));
+    assert_eq!(page("/health"), unhealthy("RAFT NO LEADER"));
     assert_eq!(page("/health?serializable=true"), ok(r#"{"health":"true","reason":""}"#));
     assert_eq!(page("/livez"), ok("ok\n"));
     let (status, text) = page("/readyz/linearizable_read");
@@ -90,9 +90,9 @@ fn health_and_its_options() {
     assert!(text.starts_with("[-]linearizable_read failed: etcdserver: "), "{text}");
 }
 
-/// Name, type and labels of every metric that docs/compatibility.md promises: etcd 3.6's.
+/// Name, type and labels of every etcd 3.6 metric that docs/compatibility.md promises.
 const METRICS: &[(&str, &str, &str)] = &[
-    // What the dashboard and the alerts of the etcd mixin ask for.
+    // Metrics that the etcd mixin's dashboard and alerts use.
     ("etcd_server_has_leader", "gauge", ""),
     ("etcd_server_is_leader", "gauge", ""),
     ("etcd_server_leader_changes_seen_total", "counter", ""),
@@ -123,7 +123,7 @@ const METRICS: &[(&str, &str, &str)] = &[
     ("process_open_fds", "gauge", ""),
     ("process_max_fds", "gauge", ""),
     ("process_cpu_seconds_total", "counter", ""),
-    // The other stable names.
+    // etcd's other stable metrics.
     ("etcd_cluster_version", "gauge", "cluster_version"),
     ("etcd_server_version", "gauge", "server_version"),
     ("etcd_server_id", "gauge", "server_id"),
@@ -159,7 +159,7 @@ const METRICS: &[(&str, &str, &str)] = &[
     ("etcd_network_snapshot_receive_total_duration_seconds", "histogram", "From"),
     ("os_fd_used", "gauge", ""),
     ("os_fd_limit", "gauge", ""),
-    // Not stable in etcd, and on many dashboards.
+    // Metrics that etcd does not declare stable, but that many dashboards use.
     ("etcd_debugging_auth_revision", "gauge", ""),
     ("etcd_debugging_lease_granted_total", "counter", ""),
     ("etcd_debugging_lease_renewed_total", "counter", ""),
@@ -181,7 +181,7 @@ const METRICS: &[(&str, &str, &str)] = &[
     ("etcd_debugging_server_alarms", "gauge", "alarm_type server_id"),
 ];
 
-/// etcd's names that are not here; docs/compatibility.md says why, of each.
+/// The etcd metrics that Quorate does not export. docs/compatibility.md gives the reason for each.
 const ABSENT: &[&str] = &[
     "grpc_server_handling_seconds",
     "go_*",
@@ -207,7 +207,7 @@ const ABSENT: &[&str] = &[
     "etcd_debugging_store_*",
 ];
 
-/// The families of a page, each with its type and the labels of its lines.
+/// Parses a metrics page into its families, each with its type and label names.
 fn families(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
     let mut found: BTreeMap<String, (String, BTreeSet<String>)> = BTreeMap::new();
     let mut current = String::new();
@@ -240,7 +240,7 @@ fn metrics_have_etcds_names_types_and_labels() {
     let cluster = Cluster::start("http-metrics", 3, &[]);
     let webs: Vec<Web> = cluster.members.iter().map(|member| Web::new(&member.client())).collect();
     let web = &webs[0];
-    // Something of everything.
+    // Send one request of each kind, so that the metrics have values.
     web.ok("/v3/kv/put", r#"{"key":"YQ==","value":"YQ=="}"#);
     web.ok("/v3/kv/put", r#"{"key":"Yg=="}"#);
     web.ok("/v3/kv/range", r#"{"key":"YQ=="}"#);
@@ -258,7 +258,7 @@ fn metrics_have_etcds_names_types_and_labels() {
         let value = page.lines().find_map(|l| l.strip_prefix(&line));
         value.unwrap_or_else(|| panic!("no {line}in {page}")).parse().expect("a number")
     };
-    // Pings come once a second.
+    // Wait for the round-trip times, which are measured by a ping once a second.
     let measured = |page: &str| {
         let rtt = "etcd_network_peer_round_trip_time_seconds_count{";
         page.lines().filter(|l| l.starts_with(rtt) && !l.ends_with(" 0")).count() == 2
@@ -279,7 +279,7 @@ fn metrics_have_etcds_names_types_and_labels() {
         let found_labels: Vec<&str> = found_labels.iter().map(String::as_str).collect();
         assert_eq!(found_labels.join(" "), *labels, "{name}");
     }
-    // What is not etcd's does not borrow its name.
+    // A metric that etcd does not have must use the `quorate_` prefix.
     for name in found.keys() {
         let is_listed = METRICS.iter().any(|(listed, _, _)| listed == name);
         assert!(is_listed || name.starts_with("quorate_"), "{name} is in no list");
@@ -289,7 +289,7 @@ fn metrics_have_etcds_names_types_and_labels() {
         assert!(document.contains(&format!("`{name}`")), "docs/compatibility.md lacks {name}");
     }
 
-    // The figures are those of what was done.
+    // The values match the requests above.
     for (line, expected) in [
         ("etcd_mvcc_put_total", 2.0),
         ("etcd_mvcc_delete_total", 2.0),
@@ -313,7 +313,7 @@ fn metrics_have_etcds_names_types_and_labels() {
     assert!(value(&page, "etcd_server_health_success") >= 1.0);
     let up = page.lines().filter(|l| l.starts_with("etcd_network_active_peers{")).count();
     assert_eq!(up, 2);
-    // What is applied is counted by every member.
+    // Every member counts the entries that it applies.
     for web in &webs[1..] {
         let page = web.get("/metrics").1;
         assert_eq!(value(&page, "etcd_debugging_lease_granted_total"), 1.0);

@@ -2,7 +2,7 @@
 //! that always run; `tests/differential/inputs` compares many more with etcd itself.
 
 use crate::harness::{
-    Cluster, PATIENCE, Ran, TempDir, etcd_server, http, server_binary, tools, wait_serving,
+    Cluster, WAIT_TIMEOUT, Ran, TempDir, etcd_server, http, server_binary, tools, wait_serving,
 };
 use quorate_requires::requires;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -39,9 +39,9 @@ fn a_file_saved_by_an_editor_or_by_helm_starts_the_member() {
     std::fs::write(cluster.dir.path().join("config"), text).expect("written");
     member.args = vec!["--config-file=config".into()];
     member.start();
-    member.serves();
-    member.says(&["\"name\":\"b\"", "\"snapshot-count\":10000", ":8589934592"]);
-    member.says(&["\"warn\"", "watch-progress-notify-interval", "100ms is used"]);
+    member.wait_until_serving();
+    member.wait_for_log(&["\"name\":\"b\"", "\"snapshot-count\":10000", ":8589934592"]);
+    member.wait_for_log(&["\"warn\"", "watch-progress-notify-interval", "100ms is used"]);
     assert!(cluster.dir.path().join("chosen/member").is_dir());
 }
 
@@ -58,7 +58,7 @@ fn files_past_the_limits_are_refused_and_bad_values_are_escaped() {
         ("#".repeat(2 << 20), "limit of 1048576 bytes"),
         ("log-level: \"\\e[2J\\nx\"".to_string(), "--log-level=\\x1b[2J\\nx is invalid"),
     ] {
-        // Whatever else happens, no member starts.
+        // The invalid election timeout ensures that no member starts, even if the rest is accepted.
         std::fs::write(dir.path().join("config"), format!("election-timeout: 0\n{text}"))
             .expect("written");
         let mut command = Command::new("sh");
@@ -79,8 +79,8 @@ fn flags_in_any_order_endpoints_in_any_spelling_and_streamed_ranges() {
     }
     member.set_flag("--listen-client-urls", &endpoints.join(","));
     member.start();
-    member.serves();
-    member.says(&["ready to serve client requests", &socket]);
+    member.wait_until_serving();
+    member.wait_for_log(&["ready to serve client requests", &socket]);
     output(ctl(&cluster, "put a 1"));
     for line in ["-w json -w simple get a", "--consistency s get a", "get a --prefix --stream"] {
         assert_eq!(output(ctl(&cluster, line)), "a\n1\n", "{line}");
@@ -90,7 +90,7 @@ fn flags_in_any_order_endpoints_in_any_spelling_and_streamed_ranges() {
         let ran = run(cluster.dir.path(), "quoratectl", &format!("--endpoints={endpoint} get a"));
         assert_eq!(output(ran), "a\n1\n", "{endpoint}");
     }
-    // Large enough for several chunks.
+    // Write enough that the streamed range has several chunks.
     for key in 0..5 {
         let put = format!(r#"{{"key":"Yi{key}h","value":"{}"}}"#, "YWFh".repeat(300_000));
         assert_eq!(http(&cluster.endpoints(), "POST", "/v3/kv/put", &put).expect("sent").0, 200);
@@ -140,7 +140,7 @@ fn names_cannot_control_the_terminal() {
     member.set_flag("--name", "m\x1b[2J");
     member.set_flag("--initial-cluster", &format!("m\x1b[2J={}", member.peer_url()));
     member.start();
-    member.serves();
+    member.wait_until_serving();
     output(ctl(&cluster, "keyspace zone m\x1b[2J z\x1b]0;title\x07"));
     output(ctl(&cluster, "keyspace create shop --copies=1"));
     for line in ["keyspace members", "keyspace members -w table", "keyspace where", "member list"] {
@@ -223,7 +223,7 @@ fn systemd_is_notified_at_an_abstract_socket() {
     let name = format!("quorate-test-{}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name).expect("short enough");
     let socket = UnixDatagram::bind_addr(&address).expect("bound");
-    socket.set_read_timeout(Some(PATIENCE)).expect("set");
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
     let mut cluster = Cluster::prepare("abstract", 1, &[]);
     cluster.members[0].env = Some(vec![("NOTIFY_SOCKET", format!("@{name}"))]);
     cluster.members[0].start();

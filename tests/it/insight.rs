@@ -1,4 +1,4 @@
-//! What the tools and metrics that etcd does not have tell of a member.
+//! Tests the diagnostic commands and metrics that etcd does not have.
 
 use crate::harness::{Cluster, Member, free_port, http_get};
 use crate::keyspaces::{ctl, ok, tool};
@@ -23,26 +23,27 @@ fn history_and_du_tell_what_is_there_in_the_form_that_was_asked_for() {
 fn top_and_diagnose_write_nothing_and_see_who_is_away_or_cut_off() {
     let mut cluster = Cluster::start("diagnose", 3, &[]);
     let index = |member: &Member| {
-        let told: serde_json::Value =
+        let status: serde_json::Value =
             ok(member, &["endpoint", "status", "-w", "json"]).parse().expect("JSON");
-        told[0]["Status"]["raftIndex"].as_u64().expect("a number")
+        status[0]["Status"]["raftIndex"].as_u64().expect("a number")
     };
     let first = &cluster.members[0];
     ok(first, &["put", "all", "are there"]);
     let before = index(first);
     assert!(ok(first, &["top", "--once", "--interval=10ms"]).contains("leader"));
-    // Members may still be publishing their names; to ask each for its alarms twice would be six entries.
+    // Members may still be publishing their names, so allow a few entries. Listing alarms twice on
+    // each member would add six.
     assert!(index(first) < before + 6);
 
     cluster.members[2].kill();
-    let (away, name) = (cluster.members[2].client(), cluster.members[2].name.clone());
+    let (down, name) = (cluster.members[2].client(), cluster.members[2].name.clone());
     let top = ok(&cluster.members[0], &["top", "--once", "--interval=10ms"]);
     assert!(top.lines().any(|line| line.contains(&name) && line.contains("unreachable")), "{top}");
     cluster.members[2].set_flag("--listen-peer-urls", &format!("http://127.0.0.1:{}", free_port()));
     cluster.members[2].start();
-    let cut_off = format!("{away} responds, but cannot reach a leader");
-    let says = |_| ctl(&cluster.members[0], &["diagnose"]).stdout.contains(&cut_off);
-    assert!((0..100).any(says));
+    let cut_off = format!("{down} responds, but cannot reach a leader");
+    let is_reported = |_| ctl(&cluster.members[0], &["diagnose"]).stdout.contains(&cut_off);
+    assert!((0..100).any(is_reported));
 }
 
 #[test]
@@ -56,11 +57,11 @@ fn written_bytes_have_their_causes_and_verify_reads_the_log_too() {
         page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).expect("a line")
     };
     (0..10).for_each(|_| drop(ok(member, &["put", "key", &"v".repeat(100_000)])));
-    // Of their page something stays.
+    // Small keys share a page, which the compaction rewrites instead of freeing.
     for key in ["a", "b", "a"] {
         ok(member, &["put", key, "v"]);
     }
-    // It ends with everything saved.
+    // A defragmentation returns only once everything is checkpointed.
     ok(member, &["defrag", "--command-timeout=60s"]);
     assert!((1_000_000..1_100_000).contains(&written("log")));
     assert!(written("requests") >= 1_000_000 && written("compaction") == 0);

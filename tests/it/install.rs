@@ -1,5 +1,6 @@
-//! What is installed: three binaries that work wherever they are copied, and one version everywhere.
-//! `tests/install/run.sh` does the same with `cargo install` and the Debian package.
+//! Tests the installed artifacts: the three binaries work wherever they are copied, and all
+//! packaging names the same version. `tests/install/run.sh` checks `cargo install` and the Debian
+//! package.
 
 use crate::harness::{Cluster, Ran, TempDir, free_port, repository};
 use quorate::types::version::{ClusterVersion, ETCD_VERSION, QUORATE_VERSION};
@@ -116,7 +117,7 @@ fn the_published_packages_hold_what_their_builds_read() {
     }
 }
 
-/// `cargo install` does not read that file.
+/// `cargo install` ignores `.cargo/config.toml`, so a release build must not depend on it.
 #[test]
 fn cargo_config_holds_only_settings_for_tests() {
     let config = read(".cargo/config.toml");

@@ -1,6 +1,7 @@
-//! Keyspaces as those see them who make them, and those who know nothing of them.
+//! Tests keyspaces from the side of operators who manage them, and of clients that are unaware of
+//! them.
 
-use crate::certificates::{Authority, Subject, connect_as, request};
+use crate::certificates::{CertificateAuthority, Subject, connect_as, request};
 use crate::harness::{Cluster, Member, Ran, free_port, http_get, tools, wait_serving};
 use quorate::api::proto::etcdserverpb as pb;
 use std::io::{Read as _, Write as _};
@@ -12,7 +13,7 @@ pub fn tool(name: &str, args: &[&str]) -> Ran {
     Command::new(tools().join(name)).args(args).output().expect("it runs").into()
 }
 
-/// `quoratectl` at a member.
+/// Runs `quoratectl` against a member.
 pub fn ctl(member: &Member, args: &[&str]) -> Ran {
     let endpoints = format!("--endpoints={}", member.client());
     tool("quoratectl", &[&[endpoints.as_str()], args].concat())
@@ -25,7 +26,7 @@ pub fn ok(member: &Member, args: &[&str]) -> String {
     ran.stdout
 }
 
-/// What `keyspace list` says of one, by its columns.
+/// Returns the columns of the `keyspace list` row for the keyspace `name`.
 fn row(member: &Member, name: &str) -> Vec<String> {
     let line = ok(member, &["keyspace", "list", name]);
     line.trim().split(", ").map(str::to_string).collect()
@@ -51,9 +52,9 @@ fn a_keyspace_keeps_as_much_history_as_it_is_told() {
     }
     let change = |limits| {
         let body = format!(r#"{{"name":"long","limits":{limits}}}"#);
-        ask(&member.client(), "x", "/v3/keyspace/change", &body).1
+        post_with_host(&member.client(), "x", "/v3/keyspace/change", &body).1
     };
-    assert!(!change(r#"{"history_revisions":0}"#).contains("history"), "either says it of both");
+    assert!(!change(r#"{"history_revisions":0}"#).contains("history"), "zero clears both history limits");
     limit("long", "1h");
     assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("not both"));
     assert!(
@@ -99,7 +100,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     ok(member, &["put", "k", "of the default one"]);
     let made = ok(member, &["keyspace", "create", "team-7", "--quota=64MiB"]);
     assert!(made.starts_with("team-7, serving, 0, 1, "), "{made}");
-    // An empty keyspace takes its first page with the next checkpoint.
+    // Ignore the size: an empty keyspace gets its first page with the next checkpoint.
     let without_size = |row: &str| {
         let columns = row.split(", ").enumerate().filter(|(at, _)| *at != 4);
         columns.map(|(_, column)| column.to_string()).collect::<Vec<_>>()
@@ -113,7 +114,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     }
     ctl(member, &["--keyspace=team-8", "get", "k"]).fails("quorate: keyspace not found");
 
-    // The same key, other revisions, another cluster.
+    // Each keyspace has its own value for the same key, its own revisions and its own cluster ID.
     ok(member, &["--keyspace=team-7", "put", "k", "of team 7"]);
     ok(member, &["keyspace", "create", "team-8"]);
     ok(member, &["--keyspace=team-8", "put", "k", "of team 8"]);
@@ -133,7 +134,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
         "{header}"
     );
 
-    // What is everybody's is nobody's in a keyspace.
+    // Cluster-wide operations are refused in a named keyspace.
     for args in [&["member", "remove", "1"][..], &["keyspace", "list"]] {
         let inside = [&["--keyspace=team-7"], args].concat();
         ctl(member, &inside).fails("ask in the default keyspace");
@@ -142,7 +143,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     assert_eq!(status, 200);
     assert!(metrics.contains("quorate_keyspace_keys{keyspace=\"team-7\"} 1\n"), "{metrics}");
 
-    // Nobody is served while it is suspended, and nothing ends.
+    // A suspended keyspace serves no requests, and its leases do not expire.
     let lease = ok(member, &["--keyspace=team-7", "lease", "grant", "2"]);
     let lease = lease.split(' ').nth(1).expect("an id");
     ok(member, &["--keyspace=team-7", "put", "leased", "x", "--lease", lease]);
@@ -160,7 +161,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
         std::thread::sleep(Duration::from_millis(100));
     }
 
-    // Deleted ones can be called back, until they are gone.
+    // A deleted keyspace can be resumed until it is permanently removed.
     ok(member, &["keyspace", "delete", "team-7"]);
     ctl(member, &["--keyspace=team-7", "get", "k"]).fails("quorate: keyspace not found");
     ok(member, &["keyspace", "resume", "team-7"]);
@@ -173,8 +174,8 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     assert_eq!(list("team-8"), "of team 8\n");
 }
 
-/// A request as a client makes it that dials `host`.
-pub fn ask(address: &str, host: &str, path: &str, json: &str) -> (u16, String) {
+/// Sends a JSON POST with `host` as the Host header. Returns the status and the raw response.
+pub fn post_with_host(address: &str, host: &str, path: &str, json: &str) -> (u16, String) {
     let mut socket = std::net::TcpStream::connect(address).expect("it listens");
     let length = json.len();
     let head =
@@ -190,7 +191,7 @@ pub fn ask(address: &str, host: &str, path: &str, json: &str) -> (u16, String) {
 fn clients_that_know_nothing_of_keyspaces_find_theirs_by_its_host_name_or_port() {
     let Cluster { mut members, dir } = Cluster::prepare("keyspace-names", 1, &[]);
     let mut member = members.remove(0);
-    let authority = Authority::new(dir.path(), "house");
+    let authority = CertificateAuthority::new(dir.path(), "house");
     let hosts = ["127.0.0.1", "*.kv.test", "kv.test"];
     let pair = authority.issue(&Subject { hosts: &hosts, ..Subject::new("server", 1) });
     let (secure, own) =
@@ -207,34 +208,34 @@ fn clients_that_know_nothing_of_keyspaces_find_theirs_by_its_host_name_or_port()
         member.add_flag(&value);
     }
     member.start();
-    member.serves();
+    member.wait_until_serving();
     for name in ["a", "b"] {
         ok(&member, &["keyspace", "create", name]);
         ok(&member, &["--keyspace", name, "put", "name", name]);
     }
     let client = member.client();
-    // "name", and the values "a" and "b".
+    // In base64, the key is "name" and the expected values are "a" and "b".
     let get = r#"{"key":"bmFtZQ=="}"#;
     let holds = |(status, text): (u16, String), value: &str| {
         assert_eq!(status, 200, "{text}");
         assert!(text.contains(&format!("\"value\":\"{value}\"")), "{value}: {text}");
     };
-    holds(ask(&client, "a.kv.test:2379", "/v3/kv/range", get), "YQ==");
-    holds(ask(&client, "b.node1.kv.test", "/v3/kv/range", get), "Yg==");
-    holds(ask(&own, "127.0.0.1", "/v3/kv/range", get), "Yg==");
-    let (status, text) = ask(&client, "c.kv.test", "/v3/kv/range", get);
+    holds(post_with_host(&client, "a.kv.test:2379", "/v3/kv/range", get), "YQ==");
+    holds(post_with_host(&client, "b.node1.kv.test", "/v3/kv/range", get), "Yg==");
+    holds(post_with_host(&own, "127.0.0.1", "/v3/kv/range", get), "Yg==");
+    let (status, text) = post_with_host(&client, "c.kv.test", "/v3/kv/range", get);
     assert!(status == 404 && text.contains("quorate: keyspace not found"), "{text}");
-    let (status, text) = ask(&own, "a.kv.test", "/v3/kv/range", get);
+    let (status, text) = post_with_host(&own, "a.kv.test", "/v3/kv/range", get);
     assert!(status == 403 && text.contains("names two keyspaces"), "{text}");
-    let (_, text) = ask(&client, "kv.test", "/v3/kv/range", get);
+    let (_, text) = post_with_host(&client, "kv.test", "/v3/kv/range", get);
     assert!(!text.contains("\"value\""), "the default one has no such key: {text}");
-    // Who goes on to the addresses that it is told stays in its keyspace.
-    let (_, text) = ask(&client, "a.kv.test", "/v3/cluster/member/list", "{}");
+    // A client that switches to the member list's client URLs stays in its keyspace.
+    let (_, text) = post_with_host(&client, "a.kv.test", "/v3/cluster/member/list", "{}");
     let port = member.client_port;
     assert!(text.contains(&format!("\"clientURLs\":[\"http://a.kv.test:{port}\"]")), "{text}");
     assert!(!text.contains("peerURLs"), "{text}");
 
-    // By the handshake, whatever the request says of a host.
+    // With TLS, the server name (SNI) selects the keyspace, regardless of the Host header.
     let by_tls = |name: &str| {
         let mut stream = connect_as(name, &secure, &authority.file, None).expect("a connection");
         request(&mut stream, "/metrics", true).expect("an answer")
@@ -271,48 +272,49 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
     ok(member, &["keyspace", "quota", "small", "64MiB"]);
     let until = Instant::now() + Duration::from_secs(30);
     while ctl(member, &["--keyspace=small", "put", "more", &value]).code != 0 {
-        assert!(Instant::now() < until, "there is room again, and nobody notices");
+        assert!(Instant::now() < until, "writes still fail after the quota was raised");
         std::thread::sleep(Duration::from_millis(200));
     }
 
-    // etcd's quota does not count roles.
+    // etcd's quota does not count roles, so they have a separate limit.
     let role = |n| ctl(member, &["--keyspace=other", "role", "add", &format!("{n}{value}")]);
     (0..12).map(role).find(|ran| ran.code != 0).expect("an end").fails("1 MiB for users and roles");
     ok(member, &["--keyspace=other", "role", "delete", &format!("0{value}")]);
 
-    // The same user with the same password in two keyspaces: a token is good for one.
+    // Give two keyspaces the same user and password. A token is still valid only in the keyspace
+    // that issued it.
     for keyspace in ["small", "other"] {
         let at = format!("--keyspace={keyspace}");
         ok(member, &[&at, "user", "add", "root:pw"]);
         ok(member, &[&at, "auth", "enable"]);
     }
-    // One that is made with an owner is nobody else's.
-    let told = ok(member, &["keyspace", "create", "owned", "--owner"]);
+    // A keyspace created with `--owner` has auth enabled from the start.
+    let created = ok(member, &["keyspace", "create", "owned", "--owner"]);
     let entry = |line: &str| {
         line.split_once('=').map(|(name, value)| (name.to_string(), value.to_string()))
     };
-    let env: Vec<(String, String)> = told.lines().filter_map(entry).collect();
+    let env: Vec<(String, String)> = created.lines().filter_map(entry).collect();
     let put = |env: &[(String, String)]| -> Ran {
         let mut put = Command::new(tools().join("quoratectl"));
         put.arg(format!("--endpoints={}", member.client()));
         put.args(["put", "k", "v"]).envs(env.iter().cloned()).output().expect("it runs").into()
     };
-    assert_eq!((put(&env).stdout.as_str(), env.len()), ("OK\n", 3), "{told}");
+    assert_eq!((put(&env).stdout.as_str(), env.len()), ("OK\n", 3), "{created}");
     ctl(member, &["keyspace", "create", "owned", "--owner"]).fails("keyspace owned already exists");
     put(&env[..1]).fails("user name is empty");
     ctl(member, &["--keyspace=small", "get", "k0"]).fails("user name is empty");
     ok(member, &["--keyspace=small", "--user=root:pw", "get", "k0"]);
     ok(member, &["get", "k"]);
-    let sign_in = r#"{"name":"root","password":"pw"}"#;
+    let credentials = r#"{"name":"root","password":"pw"}"#;
     let post = |keyspace: &str, token: &str, path: &str, json: &str| {
         let host = format!(
             "x\r\nGrpc-Metadata-quorate-keyspace: {keyspace}\r\nquorate-keyspace: {keyspace}"
         );
         let host =
             if token.is_empty() { host } else { format!("{host}\r\nAuthorization: {token}") };
-        ask(&member.client(), &host, path, json)
+        post_with_host(&member.client(), &host, path, json)
     };
-    let (_, text) = post("small", "", "/v3/auth/authenticate", sign_in);
+    let (_, text) = post("small", "", "/v3/auth/authenticate", credentials);
     let token = text.split("\"token\":\"").nth(1).and_then(|rest| rest.split('"').next());
     let token = token.unwrap_or_else(|| panic!("no token: {text}"));
     let get = r#"{"key":"aw=="}"#;
@@ -325,7 +327,7 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
 fn a_certificate_is_a_user_of_the_keyspace_that_it_names() {
     let Cluster { mut members, dir } = Cluster::prepare("keyspace-certificates", 1, &[]);
     let mut member = members.remove(0);
-    let authority = Authority::new(dir.path(), "house");
+    let authority = CertificateAuthority::new(dir.path(), "house");
     let server = authority.issue(&Subject::new("server", 1));
     let secure = format!("https://127.0.0.1:{}", free_port());
     member.set_flag("--listen-client-urls", &format!("http://{},{secure}", member.client()));
@@ -339,14 +341,14 @@ fn a_certificate_is_a_user_of_the_keyspace_that_it_names() {
     }
     member.add_flag("--client-cert-auth");
     member.start();
-    member.serves();
+    member.wait_until_serving();
     for keyspace in ["a", "b"] {
         ok(&member, &["keyspace", "create", keyspace]);
         let at = format!("--keyspace={keyspace}");
         ok(&member, &[&at, "user", "add", "root:pw"]);
         ok(&member, &[&at, "auth", "enable"]);
     }
-    let asks = |serial, name: &str, keyspace: &str| {
+    let get_as = |serial, name: &str, keyspace: &str| {
         let own = authority.issue(&Subject::new(name, serial));
         let file = |path: &Path| path.display().to_string();
         tool(
@@ -362,10 +364,10 @@ fn a_certificate_is_a_user_of_the_keyspace_that_it_names() {
             ],
         )
     };
-    assert_eq!(asks(2, "root@a", "a").code, 0);
-    asks(3, "root@a", "b").fails("user name is empty");
-    // In the default keyspace it would be root.
-    asks(4, "root", "a").fails("user name is empty");
+    assert_eq!(get_as(2, "root@a", "a").code, 0);
+    get_as(3, "root@a", "b").fails("user name is empty");
+    // The common name `root` identifies a user only in the default keyspace.
+    get_as(4, "root", "a").fails("user name is empty");
 }
 
 #[test]
@@ -375,7 +377,7 @@ fn every_member_serves_every_keyspace_and_a_backup_has_them_all() {
     for at in 0..6 {
         let name = format!("t{at}");
         ok(&cluster.members[at % 3], &["keyspace", "create", &name]);
-        // On another member at once.
+        // A new keyspace is usable through another member immediately.
         ok(&cluster.members[(at + 1) % 3], &["--keyspace", &name, "put", "name", &name]);
     }
     println!("6 keyspaces made and used in {:?}", began.elapsed());
@@ -385,13 +387,13 @@ fn every_member_serves_every_keyspace_and_a_backup_has_them_all() {
         ok(&cluster.members[1 + at % 2], &["--keyspace", &name, "put", "more", &name]);
     }
     cluster.members[0].start();
-    cluster.members[0].serves();
+    cluster.members[0].wait_until_serving();
     let read = |member: &Member, name: &str| {
         ok(member, &["--keyspace", name, "get", "", "--prefix", "--print-value-only"])
     };
     assert_eq!(read(&cluster.members[0], "t3"), "t3\nt3\n");
 
-    // All of it, and one keyspace as a cluster of its own.
+    // Back up the whole cluster and one keyspace, and restore each as a new cluster.
     let dir = cluster.dir.path().to_path_buf();
     let file = |name: &str| dir.join(name).display().to_string();
     ok(&cluster.members[1], &["keyspace", "quota", "t1", "64MiB"]);
@@ -399,14 +401,14 @@ fn every_member_serves_every_keyspace_and_a_backup_has_them_all() {
     ok(&cluster.members[2], &["--keyspace=t2", "snapshot", "save", &file("t2.db")]);
     let all = restored(&dir, "all");
     assert_eq!(read(&all, "t1"), "t1\nt1\n");
-    let told = row(&all, "t1");
-    assert_eq!((told[1].as_str(), told[5].as_str()), ("serving", "67108864"));
+    let columns = row(&all, "t1");
+    assert_eq!((columns[1].as_str(), columns[5].as_str()), ("serving", "67108864"));
     let one = restored(&dir, "t2");
     assert_eq!(ok(&one, &["get", "", "--prefix", "--print-value-only"]), "t2\nt2\n");
     assert_eq!(ok(&one, &["keyspace", "list"]), "");
 }
 
-/// A member of its own with what is in a backup.
+/// Restores the snapshot `NAME.db` into a new single-member cluster, and starts that member.
 fn restored(dir: &Path, name: &str) -> Member {
     let ports = (free_port(), free_port());
     let initial = format!("{name}=http://127.0.0.1:{}", ports.1);
@@ -445,7 +447,8 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     ok(member, &["keyspace", "limit", "a", "--watchers=1"]);
     member.kill();
     member.start();
-    // A write waits for the election; a read that meets it is told that the leader has changed.
+    // Wait for the election with a write, because a read during it could fail with "leader
+    // changed".
     ok(member, &["put", "started", ""]);
     assert_eq!(row(member, "a")[7], "keys=1 leases=1 watchers=1");
     for keyspace in ["--keyspace=a", "--keyspace=b", "--keyspace=b"] {
@@ -459,7 +462,7 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     let put = |key| format!(r#"{{"request_put":{{"key":"{key}"}}}}"#);
     let txn = |keys: [&'static str; 2]| {
         let txn = format!(r#"{{"success":[{}]}}"#, keys.map(put).join(","));
-        ask(&member.client(), "x\r\nquorate-keyspace: b", "/v3/kv/txn", &txn)
+        post_with_host(&member.client(), "x\r\nquorate-keyspace: b", "/v3/kv/txn", &txn)
     };
     assert!(txn(["bA==", "bQ=="]).1.contains("key limit of 2"), "l and m, beside k");
     assert_eq!(txn(["aw==", "bA=="]).0, 200);
@@ -471,12 +474,12 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
         tonic::Request::new(tokio_stream::iter(vec![pb::WatchRequest { request_union }; 2]));
     two.metadata_mut().insert("quorate-keyspace", "a".parse().unwrap());
     let mut client = pb::watch_client::WatchClient::new(crate::harness::channel(&member.client()));
-    let mut told = client.watch(two).await.unwrap().into_inner();
-    assert!(!told.message().await.unwrap().unwrap().canceled);
-    let second = told.message().await.unwrap().unwrap();
+    let mut responses = client.watch(two).await.unwrap().into_inner();
+    assert!(!responses.message().await.unwrap().unwrap().canceled);
+    let second = responses.message().await.unwrap().unwrap();
     assert!(second.cancel_reason.contains("watcher limit of 1"), "{second:?}");
 
-    // One answer takes what a hundred seconds allow.
+    // One 100 kB response uses up 100 seconds of the rate limit.
     ok(member, &["keyspace", "limit", "a", "--bytes-per-second=1kB"]);
     ok(member, &["--keyspace=a", "get", "k"]);
     ctl(member, &["--keyspace=a", "get", "k"]).fails("too many requests");
@@ -524,9 +527,9 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     late.start();
     let until = Instant::now() + Duration::from_secs(30);
     loop {
-        let stranger = ctl(late, &["--keyspace=b", "get", "k", "--consistency=s"]);
-        assert_ne!(stranger.code, 0, "it is never an empty keyspace without users");
-        if stranger.stderr.contains("user name is empty") {
+        let anonymous = ctl(late, &["--keyspace=b", "get", "k", "--consistency=s"]);
+        assert_ne!(anonymous.code, 0, "it is never an empty keyspace without users");
+        if anonymous.stderr.contains("user name is empty") {
             break;
         }
         assert!(Instant::now() < until, "the member does not catch up");
@@ -537,12 +540,12 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     within(member, "c", &["put", "k", "v"]);
     assert_eq!(row(member, "c")[3], "1007");
 
-    // Strangers do not use up what its users may take.
+    // Unauthenticated requests do not count against the keyspace's rate limit.
     ok(member, &["keyspace", "limit", "b", "--bytes-per-second=1kB"]);
     ctl(member, &["--keyspace=b", "put", "k", &"v".repeat(100_000)]).fails("user name is empty");
     within(member, "b", &["put", "k", "v"]);
 
-    // What fails leaves nothing behind, and takes nothing away.
+    // A failed clone leaves no new keyspace behind, and does not remove an existing one.
     ctl(member, &["keyspace", "clone", "a", "b"]).fails("a keyspace with this name already exists");
     assert_eq!(row(member, "b")[1], "serving");
     for (flag, why) in
@@ -552,8 +555,8 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
         ctl(member, &["keyspace", "list", "d"]).fails("keyspace not found");
     }
 
-    // One whose loader has gone is served to nobody.
-    let json = |path, body: &str| ask(&member.client(), "localhost", path, body).1;
+    // A keyspace whose restore was abandoned serves no requests.
+    let json = |path, body: &str| post_with_host(&member.client(), "localhost", path, body).1;
     json("/v3/keyspace/create", r#"{"name": "half", "to_load": true}"#);
     let id = u64::from_str_radix(&row(member, "half")[6], 16).unwrap();
     let second = format!(r#"{{"name": "half", "cluster_ID": "{id}", "piece": "AQAAAA=="}}"#);
@@ -564,9 +567,9 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
         .fails("\"half\" (the keyspace's restore has not finished)");
     ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
     let delete = |id: u64| {
-        let told =
+        let response =
             json("/v3/keyspace/delete", &format!(r#"{{"name": "half", "cluster_ID": "{id}"}}"#));
-        told.lines().last().expect("a body").to_string()
+        response.lines().last().expect("a body").to_string()
     };
     assert_eq!(delete(id ^ 1), "{}", "that is another one of the name");
     assert_eq!(delete(id), r#"{"was_there":true}"#);
@@ -589,7 +592,7 @@ fn a_restore_that_was_killed_goes_on_with_the_same_file_alone() {
     ok(member, &["put", "k0", "later"]);
     ok(member, &["snapshot", "save", &other]);
 
-    // A rate holds it up, unless it is done before that is set.
+    // A rate limit stalls the restore. If the restore finishes before the limit is set, try again.
     let mut names = (0..20).map(|n| format!("copy-{n}"));
     let name = names.find(|name| {
         let mut tool = Command::new(tools().join("quoratectl"));
@@ -625,13 +628,13 @@ fn a_keyspace_that_has_left_the_memory_comes_back_as_it_was() {
     }
     let (listed, limit) =
         (row(member, "plain")[..4].to_vec(), Instant::now() + Duration::from_secs(90));
-    let is_folded = || {
+    let is_evicted = || {
         http_get(&member.client(), "/metrics")
             .expect("a page")
             .1
             .contains("\nquorate_keyspaces_unfolded 1\n")
     };
-    while !is_folded() {
+    while !is_evicted() {
         assert!(Instant::now() < limit, "they stay in memory");
         std::thread::sleep(Duration::from_millis(250));
     }
@@ -640,8 +643,8 @@ fn a_keyspace_that_has_left_the_memory_comes_back_as_it_was() {
     ok(member, &["keyspace", "delete", "deleted", "--now"]);
     assert_eq!(row(member, "plain")[..4], listed);
     let log = std::fs::read_to_string(&member.log).expect("a log");
-    assert!(log.contains(r#""keyspace":"plain""#), "its election is told by its name");
-    assert!(is_folded(), "none of that needs their data");
+    assert!(log.contains(r#""keyspace":"plain""#), "its election is logged with its name");
+    assert!(is_evicted(), "none of that needs their data");
 
     let get = ["get", "k", "--consistency=s", "--print-value-only"];
     assert_eq!(within("plain", &get).stdout, "plain\n");

@@ -1,26 +1,27 @@
-//! The rules of the house that the compiler does not know: which room may name which, and what
-//! only the edges may touch. A failure names the file, the line, the rule and its reason.
+//! Enforces the architecture rules that the compiler cannot: which module may import which, and
+//! which files may touch the operating system. A failure names the file, the line, the rule and its
+//! reason.
 
 use quorate_requires::requires;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-/// One source file of the library, comments and texts blanked out.
+/// One source file, with its comments and string literals blanked out.
 struct Source {
-    /// Below `src/`, with slashes.
+    /// The path relative to `src/`, with forward slashes.
     path: String,
     code: String,
 }
 
 impl Source {
-    fn room(&self) -> &str {
+    fn module(&self) -> &str {
         self.path.split('/').next().unwrap_or_default().trim_end_matches(".rs")
     }
-    /// Whether the file is a module's tests.
+    /// Returns whether the file contains a module's tests.
     fn is_test(&self) -> bool {
         self.path.ends_with("/tests.rs") || self.path.contains("/tests/")
     }
-    /// The lines that end up in the program: without a test module at the end.
+    /// Returns the numbered lines of non-test code, that is, those before a trailing test module.
     fn program(&self) -> impl Iterator<Item = (usize, &str)> {
         let end = self.code.find("#[cfg(test)]\nmod tests {").unwrap_or(self.code.len());
         self.code[..end].lines().enumerate().map(|(at, line)| (at + 1, line))
@@ -58,7 +59,7 @@ fn sources_in(folder_name: &str) -> Vec<Source> {
     found
 }
 
-/// Comments and the insides of texts become spaces; lines stay where they are.
+/// Replaces comments and string and character literals with spaces, preserving line numbers.
 fn blank_out(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
@@ -72,7 +73,7 @@ fn blank_out(text: &str) -> String {
             let close = |j: &usize| chars[*j] == '*' && at(j + 1) == '/';
             (i + 2..chars.len()).find(close).map_or(chars.len(), |j| j + 2)
         } else if c == 'r' && (at(i + 1) == '"' || at(i + 1) == '#' && at(i + 2) == '"') {
-            // r"..." or r#"..."#; nobody needs more.
+            // A raw string, r"..." or r#"..."#. More than one hash is not supported.
             let hash = at(i + 1) == '#';
             let start = if hash { i + 3 } else { i + 2 };
             let close = |j: &usize| chars[*j] == '"' && (!hash || at(j + 1) == '#');
@@ -84,7 +85,7 @@ fn blank_out(text: &str) -> String {
             }
             j + 1
         } else if c == '\'' && (at(i + 2) == '\'' || at(i + 1) == '\\') {
-            // A character, not a lifetime.
+            // A character literal, not a lifetime.
             (i + 2..chars.len()).find(|&j| chars[j] == '\'').map_or(chars.len(), |j| j + 1)
         } else {
             out.push(c);
@@ -98,32 +99,34 @@ fn blank_out(text: &str) -> String {
     out
 }
 
-/// The rooms with their layers, from the comments (`// L2: ...`) and `mod` lines of lib.rs.
+/// Returns each top-level module with its layer, parsed from the comments (`// L2: ...`) and `mod`
+/// lines of lib.rs.
 fn layers() -> Vec<(String, u32)> {
     let path = crate::harness::repository().join("src/lib.rs");
     let text = std::fs::read_to_string(path).expect("lib.rs is readable");
-    let mut rooms = Vec::new();
+    let mut modules = Vec::new();
     let mut layer = None;
     for line in text.lines().map(str::trim) {
         if let Some(number) = line.strip_prefix("// L").and_then(|rest| rest.split(':').next()) {
             let number = number.parse().expect("a layer's number");
             assert!(layer < Some(number), "lib.rs: layer {number} is out of order");
             layer = Some(number);
-        } else if let Some(room) = line.strip_prefix("pub mod ").and_then(|l| l.strip_suffix(';')) {
-            rooms.push((room.to_string(), layer.expect("a layer comment before the first mod")));
+        } else if let Some(module) = line.strip_prefix("pub mod ").and_then(|l| l.strip_suffix(';')) {
+            modules.push((module.to_string(), layer.expect("a layer comment before the first mod")));
         }
     }
-    rooms
+    modules
 }
 
-/// The rooms that a line names as `crate::room` or in `crate::{room::..., other::...}`.
-fn named_rooms(code: &str) -> Vec<(usize, String)> {
+/// Returns the modules that `code` refers to as `crate::a` or `crate::{a::..., b::...}`, with line
+/// numbers.
+fn referenced_modules(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let word = |text: &str| {
         text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>()
     };
     for (at, _) in code.match_indices("crate::") {
-        // `$crate::` in a macro is the library as well; `other_crate::` is not.
+        // `$crate::` in a macro also refers to the library, but `other_crate::` does not.
         if code[..at].chars().next_back().is_some_and(|c| c.is_alphanumeric() || c == '_') {
             continue;
         }
@@ -164,24 +167,24 @@ fn report(broken: &[String], rule: &str) {
 #[test]
 fn a_room_names_only_rooms_below_it() {
     let layers = layers();
-    let layer = |room: &str| layers.iter().find(|(name, _)| name == room).map(|(_, layer)| *layer);
+    let layer = |module: &str| layers.iter().find(|(name, _)| name == module).map(|(_, layer)| *layer);
     let mut broken = Vec::new();
     for source in sources() {
-        let Some(own) = layer(source.room()) else {
-            broken.push(format!("src/{}: lib.rs has no such room", source.path));
+        let Some(own) = layer(source.module()) else {
+            broken.push(format!("src/{}: lib.rs has no such module", source.path));
             continue;
         };
-        for (line, name) in named_rooms(&source.code) {
+        for (line, name) in referenced_modules(&source.code) {
             let Some(other) = layer(&name) else { continue };
-            if name != source.room() && other >= own {
+            if name != source.module() && other >= own {
                 broken.push(format!(
                     "src/{}:{line}: {} (L{own}) names {name} (L{other})",
                     source.path,
-                    source.room()
+                    source.module()
                 ));
             }
         }
-        // `super::` chains that climb out of the room.
+        // Also catch `super::` chains that leave the top-level module.
         let depth =
             source.path.matches('/').count() + usize::from(!source.path.ends_with("mod.rs"));
         for (line, code) in source.lines() {
@@ -195,8 +198,8 @@ fn a_room_names_only_rooms_below_it() {
     }
     report(
         &broken,
-        "A room names only rooms with a lower layer (src/lib.rs gives the layers; wal, btree and \
-         raft are strangers, so are codec and io). Move the type down, or pass the value in:",
+        "A module may import only modules of a lower layer (see src/lib.rs; wal, btree and \
+         raft share a layer, as do codec and io). Move the type down, or pass the value in:",
     );
 }
 
@@ -210,14 +213,14 @@ const CLOCKS: &[Ban] = &[
     Ban { word: "Instant", why: "time is an input; ask the Clock of io" },
     Ban { word: "SystemTime", why: "time is an input; ask the Clock of io" },
 ];
-const CHANCE: &[Ban] = &[
+const RANDOMNESS: &[Ban] = &[
     Ban { word: "rand::", why: "chance comes from a seed: types::prng" },
     Ban { word: "RandomState", why: "its order differs from run to run: types::map" },
     Ban { word: "HashMap", why: "its order differs from run to run: types::map or BTreeMap" },
     Ban { word: "HashSet", why: "its order differs from run to run: types::map or BTreeSet" },
     Ban { word: "hashbrown", why: "its default hasher is seeded from addresses: types::map" },
 ];
-const OUTSIDE: &[Ban] = &[
+const OS_ACCESS: &[Ban] = &[
     Ban { word: "std::fs", why: "files are reached through the Disk of io" },
     Ban { word: "std::net", why: "sockets are reached through the Net of io" },
     Ban { word: "std::thread", why: "threads are started through the Tasks of io" },
@@ -245,7 +248,8 @@ const WIRE: &[Ban] = &[
     Ban { word: "prost", why: "the client wire belongs to api" },
 ];
 
-/// Files that are the edge itself: what they may name is why they exist.
+/// The files that wrap the operating system or a library, each with the banned words that it may
+/// use.
 const EDGES: &[(&str, &[&str])] = &[
     ("io/memory.rs", &["Instant"]),
     ("io/os_disk.rs", &["std::fs"]),
@@ -266,7 +270,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "std::thread",
             "std::net",
             "rand::",
-            // A thread that others wait for has panicked.
+            // Aborts the process if a thread that others depend on panics.
             "std::process",
             "select!",
         ],
@@ -274,7 +278,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("io/sockets.rs", &["tokio", "async", ".await", "tokio::net", "std::net", "std::fs"]),
     ("io/descriptors.rs", &[]),
     ("io/lines.rs", &["Instant"]),
-    // `Clock`, `Net` and `Tasks` speak in futures; `biased_select` waits for some.
+    // `Clock`, `Net` and `Tasks` return futures, and `biased_select` awaits them.
     ("io/select.rs", &["async", ".await"]),
     ("io/net.rs", &["async", ".await"]),
     ("io/tasks.rs", &["tokio", "async", ".await"]),
@@ -292,26 +296,27 @@ const EDGES: &[(&str, &[&str])] = &[
             "std::thread",
         ],
     ),
-    // The kernel's counters of this process: no simulated disk could answer for /proc.
+    // Reads the process's counters from /proc, which a simulated disk cannot provide.
     ("api/metrics.rs", &["std::fs"]),
 ];
 
-fn banned_in(room: &str) -> Vec<&'static [Ban]> {
-    match room {
+fn banned_in(module: &str) -> Vec<&'static [Ban]> {
+    match module {
         "types" | "codec" | "io" | "wal" | "btree" | "bbolt" | "raft" | "auth" | "mvcc"
         | "multiraft" => {
-            vec![CLOCKS, CHANCE, OUTSIDE, ASYNC, TOKIO_EDGE, WIRE]
+            vec![CLOCKS, RANDOMNESS, OS_ACCESS, ASYNC, TOKIO_EDGE, WIRE]
         }
-        // Its rows are protobuf messages, of files and not of a wire.
-        "backup" => vec![CLOCKS, CHANCE, OUTSIDE, ASYNC, TOKIO_EDGE],
-        "transport" | "node" | "startup" => vec![CLOCKS, CHANCE, OUTSIDE, TOKIO_EDGE, WIRE],
-        "api" | "continuous" => vec![CLOCKS, CHANCE, OUTSIDE, TOKIO_EDGE],
-        // `tls` is an edge as a whole.
+        // `backup` may use protobuf, because the rows of snapshot files are protobuf messages.
+        "backup" => vec![CLOCKS, RANDOMNESS, OS_ACCESS, ASYNC, TOKIO_EDGE],
+        "transport" | "node" | "startup" => vec![CLOCKS, RANDOMNESS, OS_ACCESS, TOKIO_EDGE, WIRE],
+        "api" | "continuous" => vec![CLOCKS, RANDOMNESS, OS_ACCESS, TOKIO_EDGE],
+        // All of `tls` is exempt.
         _ => vec![],
     }
 }
 
-/// Whether `word` stands in `line` as a word: `std::time` is not in `std::timetable`.
+/// Returns whether `line` contains `word` as a whole word: `std::timetable` does not contain
+/// `std::time`.
 fn has_word(line: &str, word: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
@@ -319,7 +324,7 @@ fn has_word(line: &str, word: &str) -> bool {
         let after = line[at + word.len()..].chars().next();
         let open = word.starts_with(|c: char| !part(c)) || !before.is_some_and(part);
         let close = word.ends_with(|c: char| !part(c)) || !after.is_some_and(part);
-        // `types::map::Map` is ours; a path that ends in the word is the same word.
+        // `::` is a word boundary, so a path that ends in the word matches too.
         open && close
     })
 }
@@ -331,7 +336,7 @@ fn only_the_edges_touch_the_outside() {
         let allowed: &[&str] =
             EDGES.iter().find(|(path, _)| *path == source.path).map_or(&[], |(_, words)| words);
         for (line, code) in source.program() {
-            for ban in banned_in(source.room()).into_iter().flatten() {
+            for ban in banned_in(source.module()).into_iter().flatten() {
                 if !allowed.contains(&ban.word) && has_word(code, ban.word) {
                     broken.push(format!("src/{}:{line}: `{}`: {}", source.path, ban.word, ban.why));
                 }
@@ -345,7 +350,8 @@ fn only_the_edges_touch_the_outside() {
     );
 }
 
-/// The compiler takes all that a library shows for used.
+/// The compiler's dead-code lint treats every public function of a library as used, so this test
+/// checks them.
 #[test]
 fn the_program_calls_every_function_that_the_library_shows() {
     let mut all = sources();
@@ -394,19 +400,20 @@ fn the_rules_bite() {
     assert!(!has_word("let my_async = brand::new();", "async"));
     assert!(!has_word("brand::new()", "rand::"));
     let named: Vec<String> =
-        named_rooms("use crate::{btree::Store, raft::{a, b}, wal};\ncrate::node::x")
+        referenced_modules("use crate::{btree::Store, raft::{a, b}, wal};\ncrate::node::x")
             .into_iter()
             .map(|(_, name)| name)
             .collect();
     assert_eq!(named, ["btree", "raft", "wal", "node"]);
-    let rooms = layers();
-    let layer = |name: &str| rooms.iter().find(|(room, _)| room == name).map(|(_, l)| *l);
+    let modules = layers();
+    let layer = |name: &str| modules.iter().find(|(module, _)| module == name).map(|(_, l)| *l);
     assert_eq!((layer("types"), layer("raft"), layer("api")), (Some(0), Some(2), Some(9)));
     assert_eq!(layer("wal"), layer("btree"));
 }
 
-/// The simulator works by overriding system calls. Even built with feature `sim`, the server must
-/// not hold them: the library never names madsim, so it is linked into the `sim` target alone.
+/// The simulator works by overriding system calls. The server must not contain these overrides,
+/// even when built with the `sim` feature: the library never refers to madsim, so only the `sim`
+/// target links it.
 #[requires(nm)]
 #[test]
 fn the_server_overrides_no_system_call() {

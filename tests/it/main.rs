@@ -1,5 +1,5 @@
-//! The product tests: one binary, real processes and sockets, and the tests that hold the
-//! project's rules.
+//! Integration tests, built as one binary. Most run real processes on real sockets; the others
+//! check the project's rules, such as module layering and up-to-date docs.
 
 #![allow(
     clippy::disallowed_methods,

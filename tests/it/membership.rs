@@ -1,5 +1,5 @@
-//! A cluster that grows, loses members and gets new ones, as an operator does it: `etcdctl` and
-//! real processes. And every refusal of the membership RPCs, code and text.
+//! Grows clusters and replaces their members as an operator would, with `etcdctl` and real
+//! processes. Also checks the code and text of every error of the membership RPCs.
 
 use crate::client::{Client, refused};
 use crate::harness::{Cluster, Etcdctl, Member, free_port, is_quorate, runtime};
@@ -9,17 +9,17 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What follows `NAME=` in what `member add` prints.
+/// Returns the value of the variable `name` in the output of `member add`.
 fn variable(text: &str, name: &str) -> String {
     let line = text.lines().find_map(|line| line.strip_prefix(&format!("{name}=")));
     let line = line.unwrap_or_else(|| panic!("no {name} in {text}"));
     line.trim().trim_matches('"').to_string()
 }
 
-/// Runs the command until it succeeds: before a cluster may change, its members must have told it
-/// of themselves and have been connected for five seconds.
+/// Retries the command until it succeeds. A membership change requires that the members have
+/// published their names and have been connected for five seconds.
 fn once_healthy(ctl: &Etcdctl, args: &[&str]) -> String {
     let begun = Instant::now();
     loop {
@@ -29,12 +29,13 @@ fn once_healthy(ctl: &Etcdctl, args: &[&str]) -> String {
         }
         let early = ["etcdserver: unhealthy cluster", "due to not enough started members"];
         assert!(early.iter().any(|text| ran.stderr.contains(text)), "{args:?}: {ran:?}");
-        assert!(begun.elapsed() < PATIENCE, "{args:?}: {ran:?}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{args:?}: {ran:?}");
         std::thread::sleep(Duration::from_millis(250));
     }
 }
 
-/// Adds a member the way the manual says, and starts it with what `member add` printed.
+/// Adds a member as the manual describes, and starts it with the settings that `member add`
+/// printed. Returns its index.
 fn add(cluster: &mut Cluster, ctl: &Etcdctl, name: &str, learner: bool) -> usize {
     let ports = (free_port(), free_port());
     let mut member = Member::new(cluster.dir.path(), name, ports, "", "existing", &[]);
@@ -43,11 +44,11 @@ fn add(cluster: &mut Cluster, ctl: &Etcdctl, name: &str, learner: bool) -> usize
     if learner {
         args.push("--learner");
     }
-    let told = once_healthy(ctl, &args);
-    assert!(told.contains(" added to cluster "), "{told}");
-    assert_eq!(variable(&told, "ETCD_NAME"), name);
-    assert_eq!(variable(&told, "ETCD_INITIAL_CLUSTER_STATE"), "existing");
-    member.set_flag("--initial-cluster", &variable(&told, "ETCD_INITIAL_CLUSTER"));
+    let output = once_healthy(ctl, &args);
+    assert!(output.contains(" added to cluster "), "{output}");
+    assert_eq!(variable(&output, "ETCD_NAME"), name);
+    assert_eq!(variable(&output, "ETCD_INITIAL_CLUSTER_STATE"), "existing");
+    member.set_flag("--initial-cluster", &variable(&output, "ETCD_INITIAL_CLUSTER"));
     member.start();
     cluster.members.push(member);
     cluster.members.len() - 1
@@ -65,39 +66,39 @@ fn id_of(ctl: &Etcdctl, name: &str) -> String {
     row.unwrap_or_else(|| panic!("no {name} in {rows:?}"))[0].clone()
 }
 
-/// Waits until the cluster knows so many members by name.
+/// Waits until `member list` shows at least `count` members as started.
 fn started(ctl: &Etcdctl, count: usize) {
     let begun = Instant::now();
     while list(ctl).iter().filter(|row| row[1] == "started").count() < count {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", list(ctl));
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", list(ctl));
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-/// SIGTERM; etcd then dies of the signal, Quorate ends well.
+/// Stops the member with SIGTERM. Quorate must exit with code 0, whereas etcd dies from the signal.
 fn stop(member: &mut Member) {
     let (status, _) = member.terminate();
     assert!(status.success() || !is_quorate(), "{status:?}");
 }
 
-/// The code and the text of a refusal.
-fn said<T: Debug>(result: Result<T, Status>) -> (Code, String) {
+/// Returns the code and text of the error in `result`.
+fn error_of<T: Debug>(result: Result<T, Status>) -> (Code, String) {
     let status = result.expect_err("a refusal");
     (status.code(), status.message().to_string())
 }
 
-/// Which of these members leads.
+/// Waits until one of `members` is the leader, and returns its index.
 pub fn leader(members: &[&Member]) -> usize {
     let begun = Instant::now();
     let runtime = runtime();
     loop {
-        let leads = |member: &&Member| {
-            runtime.block_on(async { Client::new(&member.client()).leads().await })
+        let is_leader = |member: &&Member| {
+            runtime.block_on(async { Client::new(&member.client()).is_leader().await })
         };
-        if let Some(at) = members.iter().position(leads) {
+        if let Some(at) = members.iter().position(is_leader) {
             return at;
         }
-        assert!(begun.elapsed() < PATIENCE, "nobody leads");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "no leader was elected");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -112,15 +113,15 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     }
     let everything = ctl.ok(&["get", "g/", "--prefix"]);
     let second = add(&mut cluster, &ctl, "m2", false);
-    cluster.members[second].serves();
+    cluster.members[second].wait_until_serving();
     let third = add(&mut cluster, &ctl, "m3", false);
-    cluster.members[third].serves();
+    cluster.members[third].wait_until_serving();
     for member in &cluster.members {
         let here = member.ctl();
         assert_eq!(here.ok(&["get", "g/", "--prefix", "--consistency=s"]), everything);
         started(&here, 3);
     }
-    // Every form of the list names everybody.
+    // Every output format lists all members.
     for form in ["simple", "table", "json", "fields"] {
         let text = ctl.ok(&["member", "list", "-w", form]);
         for member in &cluster.members {
@@ -128,45 +129,46 @@ fn a_cluster_grows_and_its_members_are_replaced() {
         }
     }
 
-    // One is lost for good and another takes its place.
+    // Replace a member that is permanently lost.
     let lost = id_of(&ctl, "m3");
     cluster.members[third].kill();
-    let told = ctl.ok(&["member", "remove", &lost]);
-    assert!(told.contains(&format!("Member {lost:>16} removed from cluster ")), "{told}");
+    let output = ctl.ok(&["member", "remove", &lost]);
+    assert!(output.contains(&format!("Member {lost:>16} removed from cluster ")), "{output}");
     assert_eq!(list(&ctl).len(), 2);
     let fourth = add(&mut cluster, &ctl, "m4", false);
-    cluster.members[fourth].serves();
+    cluster.members[fourth].wait_until_serving();
     assert_eq!(cluster.members[fourth].ctl().ok(&["get", "g/", "--prefix"]), everything);
 
-    // The lost one comes back with its old data: it is told that it is no member any more.
+    // If the removed member restarts with its old data, it learns of its removal and exits.
     cluster.members[third].start();
-    let status = cluster.members[third].wait_end(PATIENCE);
+    let status = cluster.members[third].wait_for_exit(WAIT_TIMEOUT);
     if is_quorate() {
         assert!(!status.success(), "{status:?}");
         let log = cluster.members[third].log_text();
         assert!(log.contains("this member has been removed from the cluster"), "{log}");
     }
-    // With an empty directory and a new id it is welcome.
+    // The member can rejoin with an empty data directory and a new ID.
     std::fs::remove_dir_all(&cluster.members[third].data_dir).expect("the old data goes");
     let urls = format!("--peer-urls={}", cluster.members[third].peer_url());
-    let told = once_healthy(&ctl, &["member", "add", "m3", &urls]);
-    let initial = variable(&told, "ETCD_INITIAL_CLUSTER");
+    let output = once_healthy(&ctl, &["member", "add", "m3", &urls]);
+    let initial = variable(&output, "ETCD_INITIAL_CLUSTER");
     cluster.members[third].set_flag("--initial-cluster", &initial);
     cluster.members[third].start();
-    cluster.members[third].serves();
+    cluster.members[third].wait_until_serving();
     started(&ctl, 4);
     assert_ne!(id_of(&ctl, "m3"), lost, "an id was used twice");
 
-    // A member that joined needs nothing but its data directory; flags that begin a cluster must
-    // at least name somebody of it, or the directory might be another cluster's.
-    let founder = format!("{},m4=http://127.0.0.1:9", cluster.members[0].initial());
-    for (state, initial) in [("existing", "m4=http://127.0.0.1:9"), ("new", &*founder)] {
+    // A member that has joined needs only its data directory. With `--initial-cluster-state=new`,
+    // the flags must list at least one member of its cluster, or the directory might belong to
+    // another cluster.
+    let first_member = format!("{},m4=http://127.0.0.1:9", cluster.members[0].initial());
+    for (state, initial) in [("existing", "m4=http://127.0.0.1:9"), ("new", &*first_member)] {
         let member = &mut cluster.members[fourth];
         stop(member);
         member.set_flag("--initial-cluster-state", state);
         member.set_flag("--initial-cluster", initial);
         member.start();
-        member.serves();
+        member.wait_until_serving();
     }
     ctl.ok(&["put", "g/after", "all this"]);
     for member in &cluster.members {
@@ -180,7 +182,7 @@ fn learners_are_added_promoted_and_moved() {
     let mut cluster = Cluster::start("learner", 1, &[]);
     let ctl = cluster.members[0].ctl();
     ctl.ok(&["put", "l/1", "one"]);
-    // Never started: it has nothing.
+    // A learner that was never started has no data, so it cannot be promoted.
     let url = format!("--peer-urls=http://127.0.0.1:{}", free_port());
     ctl.ok(&["member", "add", "m2", "--learner", &url]);
     let rows = list(&ctl);
@@ -200,32 +202,32 @@ fn learners_are_added_promoted_and_moved() {
     while here.run(&["get", "l/1", "--consistency=s"]).stdout != "l/1\none\n"
         || !list(&ctl).iter().any(|row| row[2] == "m2")
     {
-        assert!(begun.elapsed() < PATIENCE, "{}", cluster.members[learner].log_text());
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", cluster.members[learner].log_text());
         std::thread::sleep(Duration::from_millis(50));
     }
     here.run(&["put", "l/2", "x"]).fails("etcdserver: rpc not supported for learner");
     let status = here.ok(&["endpoint", "status", "-w", "json"]);
     assert!(status.contains("\"isLearner\":true"), "{status}");
     let id = id_of(&ctl, "m2");
-    let told = ctl.ok(&["member", "promote", &id]);
-    assert!(told.contains(&format!("Member {id:>16} promoted in cluster ")), "{told}");
-    cluster.members[learner].serves();
+    let output = ctl.ok(&["member", "promote", &id]);
+    assert!(output.contains(&format!("Member {id:>16} promoted in cluster ")), "{output}");
+    cluster.members[learner].wait_until_serving();
     ctl.run(&["member", "promote", &id]).fails("etcdserver: can only promote a learner member");
     here.ok(&["put", "l/2", "two"]);
 
-    // Its peer URL moves: the cluster is told first, then it starts elsewhere.
+    // To change a peer URL, update the membership first, then restart the member at the new URL.
     stop(&mut cluster.members[learner]);
     cluster.members[learner].start();
-    cluster.members[learner].serves();
+    cluster.members[learner].wait_until_serving();
     let url = format!("http://127.0.0.1:{}", free_port());
-    let told = ctl.ok(&["member", "update", &id, &format!("--peer-urls={url}")]);
-    assert!(told.contains(&format!("Member {id:>16} updated in cluster ")), "{told}");
-    // Until it is there it cannot be reached, and of two voters both are needed.
+    let output = ctl.ok(&["member", "update", &id, &format!("--peer-urls={url}")]);
+    assert!(output.contains(&format!("Member {id:>16} updated in cluster ")), "{output}");
+    // Until that restart the member is unreachable, and a cluster of two voters has no quorum.
     let member = &mut cluster.members[learner];
     member.kill();
     member.set_peer_url(&url);
     member.start();
-    member.serves();
+    member.wait_until_serving();
     assert_eq!(here.ok(&["get", "l/2"]), "l/2\ntwo\n");
     let rows = list(&ctl);
     assert!(rows.iter().any(|row| row[0] == id && row[3] == url), "{rows:?}");
@@ -237,9 +239,9 @@ fn leaders_move_and_are_removed() {
     let mut cluster = Cluster::start("leaders", 3, &[]);
     let all: Vec<&Member> = cluster.members.iter().collect();
     let (first, next) = (leader(&all), (leader(&all) + 1) % 3);
-    let leads = all[first].ctl();
-    started(&leads, 3);
-    let target = id_of(&leads, &all[next].name);
+    let leader_ctl = all[first].ctl();
+    started(&leader_ctl, 3);
+    let target = id_of(&leader_ctl, &all[next].name);
     // etcdctl finds the leader among its endpoints by itself; the bare RPC does not.
     let move_to = |from: &Member, id| {
         runtime().block_on(async { Client::new(&from.client()).move_leader(id).await })
@@ -248,17 +250,17 @@ fn leaders_move_and_are_removed() {
     refused(move_to(all[next], 0xdead), failed, "etcdserver: not leader");
     refused(move_to(all[first], 0xdead), failed, "etcdserver: bad leader transferee");
     let everybody = Etcdctl { endpoints: cluster.endpoints() };
-    let told = everybody.ok(&["move-leader", &target]);
-    assert!(told.contains(&format!(" to {target}")), "{told}");
+    let output = everybody.ok(&["move-leader", &target]);
+    assert!(output.contains(&format!(" to {target}")), "{output}");
     assert_eq!(leader(&all), next);
     let target_id = u64::from_str_radix(&target, 16).expect("etcdctl prints ids in hex");
     assert_eq!(move_to(all[next], target_id).expect("to itself is fine").header, None);
 
-    // The leader goes by its own hand, once it has been connected for long enough; or, where it may
-    // end before it has answered (etcd), by another's.
+    // The leader removes itself, once it has been connected for long enough. etcd may exit before
+    // it responds, so there the request goes to another member.
     let ctl = all[if is_quorate() { next } else { first }].ctl();
     once_healthy(&ctl, &["member", "remove", &target]);
-    let status = cluster.members[next].wait_end(PATIENCE);
+    let status = cluster.members[next].wait_for_exit(WAIT_TIMEOUT);
     if is_quorate() {
         assert!(!status.success(), "{status:?}");
         let log = cluster.members[next].log_text();
@@ -267,19 +269,19 @@ fn leaders_move_and_are_removed() {
     let left: Vec<&Member> = cluster.members.iter().filter(|m| m.is_running()).collect();
     leader(&left);
     for member in left {
-        member.serves();
+        member.wait_until_serving();
         let ctl = member.ctl();
         assert_eq!(list(&ctl).len(), 2);
         ctl.ok(&["put", "still", "here"]);
     }
 }
 
-/// Waits until the cluster knows every member by name.
+/// Waits until every member has published its name.
 async fn all_started(client: &Client) {
     let begun = Instant::now();
     let unnamed = |list: &pb::MemberListResponse| list.members.iter().any(|m| m.name.is_empty());
     while client.members(true).await.map_or(true, |list| unnamed(&list)) {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", client.members(false).await);
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", client.members(false).await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -302,48 +304,49 @@ fn every_refusal_has_etcds_code_and_text() {
             let absent = (Code::NotFound, "etcdserver: member not found".to_string());
             for bad in [&[][..], &[""], &["127.0.0.1:1"], &["http://127.0.0.1"], &["http://a:1/b"]]
             {
-                assert_eq!(said(client.add(bad, false).await), invalid, "{bad:?}");
-                assert_eq!(said(client.add(bad, true).await), invalid, "{bad:?}");
+                assert_eq!(error_of(client.add(bad, false).await), invalid, "{bad:?}");
+                assert_eq!(error_of(client.add(bad, true).await), invalid, "{bad:?}");
             }
-            // etcd's server takes it, and panics.
+            // etcd's server accepts this URL and then panics.
             if is_quorate() {
-                assert_eq!(said(client.update(members[0].id, &["nonsense"]).await), invalid);
+                assert_eq!(error_of(client.update(members[0].id, &["nonsense"]).await), invalid);
             }
-            assert_eq!(said(client.remove(0xdead).await), absent);
-            assert_eq!(said(client.promote(0xdead).await), absent);
-            assert_eq!(said(client.update(0xdead, &["http://127.0.0.1:1"]).await), absent);
+            assert_eq!(error_of(client.remove(0xdead).await), absent);
+            assert_eq!(error_of(client.promote(0xdead).await), absent);
+            assert_eq!(error_of(client.update(0xdead, &["http://127.0.0.1:1"]).await), absent);
             assert_eq!(
-                said(client.promote(members[1].id).await),
+                error_of(client.promote(members[1].id).await),
                 (Code::FailedPrecondition, "etcdserver: can only promote a learner member".into())
             );
             let exists =
                 (Code::FailedPrecondition, "etcdserver: Peer URLs already exists".to_string());
             let other = &[taken[0].as_str()];
-            assert_eq!(said(client.update(members[1].id, other).await), exists);
-            // The same URL again is no conflict with itself.
+            assert_eq!(error_of(client.update(members[1].id, other).await), exists);
+            // A member's own URL does not conflict with itself.
             client.update(members[0].id, other).await.expect("nothing changes");
-            // Whoever has been connected for less than five seconds does not count yet.
+            // The cluster counts as unhealthy until its members have been connected for five
+            // seconds.
             let begun = Instant::now();
             loop {
-                let answer = said(client.add(other, false).await);
+                let answer = error_of(client.add(other, false).await);
                 if answer == exists {
                     break;
                 }
                 let early = (Code::Unavailable, "etcdserver: unhealthy cluster".to_string());
                 assert_eq!(answer, early);
-                assert!(begun.elapsed() < PATIENCE);
+                assert!(begun.elapsed() < WAIT_TIMEOUT);
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
-            assert_eq!(said(client.add(other, true).await), exists);
+            assert_eq!(error_of(client.add(other, true).await), exists);
         }
-        // A learner that never starts comes and goes, once.
+        // A learner that never starts can be added and removed, but not removed twice.
         let fresh = format!("http://127.0.0.1:{}", free_port());
         clients[0].add(&[&fresh], true).await.expect("a learner");
         let learner = clients[0].members(true).await.expect("a list").members;
         let learner = learner.iter().find(|member| member.is_learner).expect("the learner");
         assert_eq!(learner.name, "");
         clients[1].remove(learner.id).await.expect("learners go freely");
-        let again = said(clients[2].remove(learner.id).await);
+        let again = error_of(clients[2].remove(learner.id).await);
         assert_eq!(again, (Code::NotFound, "etcdserver: member not found".to_string()));
     });
 }
@@ -359,14 +362,14 @@ fn too_few_started_members_and_the_last_one() {
         let client = Client::new(&cluster.members[0].client());
         all_started(&client).await;
         let members = client.members(true).await.expect("a list").members;
-        assert_eq!(said(client.remove(members[0].id).await), refused);
-        // One may grow to two; then the second has to come before anything else.
+        assert_eq!(error_of(client.remove(members[0].id).await), refused);
+        // A single member may add a second voter, which must start before any other change.
         let url = format!("http://127.0.0.1:{}", free_port());
         client.add(&[&url], false).await.expect("the second");
         let url = format!("http://127.0.0.1:{}", free_port());
-        assert_eq!(said(client.add(&[&url], false).await), refused);
-        assert_eq!(said(client.remove(members[0].id).await), refused);
-        // Without a quorum the list is still told to those who do not mind its age.
+        assert_eq!(error_of(client.add(&[&url], false).await), refused);
+        assert_eq!(error_of(client.remove(members[0].id).await), refused);
+        // A serializable member list works without a quorum.
         assert_eq!(client.members(false).await.expect("a list").members.len(), 2);
     });
 }
@@ -384,7 +387,7 @@ fn who_does_not_fit_the_cluster_does_not_join_it() {
         let initial = initial.replace("OWN", &own);
         let mut member = Member::new(cluster.dir.path(), name, ports, &initial, "existing", &[]);
         member.start();
-        let status = member.wait_end(PATIENCE);
+        let status = member.wait_for_exit(WAIT_TIMEOUT);
         assert!(!status.success(), "{status:?}");
         let log = member.log_text();
         for part in parts {
@@ -406,7 +409,7 @@ fn who_does_not_fit_the_cluster_does_not_join_it() {
         &format!("OWN,{running},{nobody}"),
         &["error validating peerURLs", "member count is unequal", "etcdctl member list"],
     );
-    // A client's port is not a peer's.
+    // A client URL does not work as a peer URL.
     let client = format!("m1=http://{}", cluster.members[0].client());
     refused("n5", &format!("OWN,{client}"), &["cannot fetch cluster info from peer urls"]);
     refused("n6", &running, &["--initial-cluster has no member named \"n6\""]);
@@ -416,7 +419,7 @@ fn who_does_not_fit_the_cluster_does_not_join_it() {
 fn a_downgrade_is_checked_kept_and_cancelled() {
     use pb::downgrade_request::DowngradeAction::{Cancel, Enable, Validate};
     if !is_quorate() {
-        // etcd would begin to go down.
+        // etcd would actually start to downgrade.
         return;
     }
     let mut cluster = Cluster::start("downgrade", 3, &[]);
@@ -428,42 +431,42 @@ fn a_downgrade_is_checked_kept_and_cancelled() {
         let running = "etcdserver: cluster has a downgrade job in progress".to_string();
         for action in [Validate, Enable] {
             for version in ["", "three", "3", "v3.5"] {
-                let said = said(client.downgrade(action, version).await);
-                assert_eq!(said, (Code::InvalidArgument, format.clone()), "{version:?}");
+                let error = error_of(client.downgrade(action, version).await);
+                assert_eq!(error, (Code::InvalidArgument, format.clone()), "{version:?}");
             }
             for version in ["3.6", "3.4", "3.7.1", "4.5"] {
-                let said = said(client.downgrade(action, version).await);
-                assert_eq!(said, (Code::InvalidArgument, target.clone()), "{version:?}");
+                let error = error_of(client.downgrade(action, version).await);
+                assert_eq!(error, (Code::InvalidArgument, target.clone()), "{version:?}");
             }
         }
         assert_eq!(client.downgrade(Validate, "3.5").await.expect("one down"), "3.6");
         assert_eq!(client.downgrade(Cancel, "").await.expect("nothing to cancel"), "3.6");
         assert_eq!(client.downgrade(Enable, "3.5.9").await.expect("one down"), "3.6");
         for client in &clients {
-            let refused = said(client.downgrade(Validate, "3.5").await);
+            let refused = error_of(client.downgrade(Validate, "3.5").await);
             assert_eq!(refused, (Code::FailedPrecondition, running.clone()));
             let info = client.status().await.expect("a status").downgrade_info;
-            let info = info.expect("always told");
+            let info = info.expect("downgrade_info is always set");
             assert_eq!((info.enabled, info.target_version.as_str()), (true, "3.5.0"));
         }
     });
-    // It outlives every member's process.
+    // The downgrade request survives a restart of all members.
     cluster.members.iter_mut().for_each(stop);
     cluster.members.iter_mut().for_each(Member::start);
     cluster.wait_ready();
     runtime().block_on(async {
         let client = Client::new(&cluster.members[2].client());
-        let info = client.status().await.expect("a status").downgrade_info.expect("always told");
+        let info = client.status().await.expect("a status").downgrade_info.expect("downgrade_info is always set");
         assert!(info.enabled);
         assert_eq!(client.downgrade(Cancel, "").await.expect("cancelled"), "3.6");
-        let info = client.status().await.expect("a status").downgrade_info.expect("always told");
+        let info = client.status().await.expect("a status").downgrade_info.expect("downgrade_info is always set");
         assert_eq!((info.enabled, info.target_version.as_str()), (false, ""));
-        // Who has the answer finds it done, each time.
+        // Status reflects each change as soon as the Downgrade RPC has returned.
         for _ in 0..40 {
             for (action, version, enabled) in [(Enable, "3.5", true), (Cancel, "", false)] {
                 client.downgrade(action, version).await.expect("taken");
                 let status = client.status().await.expect("a status");
-                assert_eq!(status.downgrade_info.expect("always told").enabled, enabled);
+                assert_eq!(status.downgrade_info.expect("downgrade_info is always set").enabled, enabled);
             }
         }
         assert_eq!(client.downgrade(Validate, "3.5").await.expect("one down"), "3.6");
@@ -482,16 +485,16 @@ fn a_data_directory_goes_with_its_member_and_with_no_other() {
     let id = id_of(&ctl, "m3");
     let url = format!("http://127.0.0.1:{}", free_port());
     ctl.ok(&["member", "update", &id, &format!("--peer-urls={url}")]);
-    // Flags that begin a cluster no longer give this member's id: its directory still does.
+    // The bootstrap flags no longer yield this member's ID, so it comes from the data directory.
     let moved = &mut cluster.members[2];
     moved.kill();
     moved.set_peer_url(&url);
     moved.start();
-    moved.serves();
-    // And once more, when its own checkpoint knows the new URL.
+    moved.wait_until_serving();
+    // Restart again, this time with the new URL in the member's own checkpoint.
     stop(moved);
     moved.start();
-    moved.serves();
+    moved.wait_until_serving();
 
     let other = cluster.members[1].data_dir.display().to_string();
     for at in [0, 1] {
@@ -500,11 +503,12 @@ fn a_data_directory_goes_with_its_member_and_with_no_other() {
     let mixed = &mut cluster.members[0];
     mixed.set_flag("--data-dir", &other);
     mixed.start();
-    assert!(!mixed.wait_end(PATIENCE).success());
+    assert!(!mixed.wait_for_exit(WAIT_TIMEOUT).success());
     assert!(mixed.log_text().contains("belongs to member"), "{}", mixed.log_text());
 }
 
-/// Containers come back with other addresses, and the membership can only be updated by a quorum.
+/// Containers restart with new addresses, and updating the membership needs a quorum, so the moved
+/// members must form one first.
 #[requires(etcdctl)]
 #[test]
 fn a_majority_that_has_moved_is_a_quorum_still() {
@@ -525,7 +529,7 @@ fn a_majority_that_has_moved_is_a_quorum_still() {
         ctl.ok(&["member", "update", &id, &format!("--peer-urls={}", moved.peer_url())]);
     }
     for member in &cluster.members {
-        member.serves();
+        member.wait_until_serving();
         assert_eq!(member.ctl().ok(&["get", "k", "--print-value-only"]), "after\n");
     }
 }
@@ -538,18 +542,18 @@ fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
     for n in 0..40 {
         ctl.ok(&["put", &format!("k{n:02}"), "acknowledged"]);
     }
-    // While others live the flag does nothing but say so.
+    // While other members are running, the flag is ignored with a log message.
     stop(&mut cluster.members[2]);
     cluster.members[2].add_flag("--force-new-cluster");
     cluster.members[2].start();
-    cluster.members[2].serves();
+    cluster.members[2].wait_until_serving();
     assert_eq!(list(&ctl).len(), 3);
     assert!(cluster.members[2].log_text().contains("--force-new-cluster is ignored"));
     ctl.ok(&["put", "k40", "acknowledged"]);
-    // Two are lost for good.
+    // The other two members are permanently lost.
     cluster.members.iter_mut().for_each(Member::kill);
     cluster.members[2].start();
-    cluster.members[2].serves();
+    cluster.members[2].wait_until_serving();
     let ctl = cluster.members[2].ctl();
     assert_eq!(list(&ctl).len(), 1);
     let keys =
@@ -557,14 +561,14 @@ fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
     assert_eq!(keys(&ctl), 41, "all that was acknowledged");
     for name in ["m4", "m5"] {
         let at = add(&mut cluster, &ctl, name, false);
-        cluster.members[at].serves();
+        cluster.members[at].wait_until_serving();
         assert_eq!(keys(&cluster.members[at].ctl()), 41);
     }
     started(&ctl, 3);
-    // The flag was forgotten.
+    // Leaving the flag on the command line does no harm at the next restart.
     stop(&mut cluster.members[2]);
     cluster.members[2].start();
-    cluster.members[2].serves();
+    cluster.members[2].wait_until_serving();
     assert_eq!(list(&ctl).len(), 3);
     ctl.ok(&["put", "k41", "acknowledged"]);
 }
@@ -582,8 +586,8 @@ fn first_members_find_each_other_through_a_cluster_that_runs() {
         member.add_flag(&format!("--discovery-endpoints=http://{endpoint}"));
         member.add_flag("--discovery-token=first");
     }
-    // Nobody has said how many there will be.
-    let end = |member: &mut Member| member.wait_end(Duration::from_secs(10)).success();
+    // Discovery fails while the cluster size is not set.
+    let end = |member: &mut Member| member.wait_for_exit(Duration::from_secs(10)).success();
     cluster.members[0].start();
     assert!(!end(&mut cluster.members[0]));
     let log = cluster.members[0].log_text();
@@ -598,7 +602,7 @@ fn first_members_find_each_other_through_a_cluster_that_runs() {
         let row = format!("started, {}, {}", member.name, member.peer_url());
         assert!(rows.contains(&row), "{rows} lacks {row}");
     }
-    // Who comes late is told so, and who comes back needs nobody.
+    // A fourth member is refused. A restarting member no longer needs the discovery service.
     cluster.members[3].start();
     assert!(!end(&mut cluster.members[3]));
     let log = cluster.members[3].log_text();

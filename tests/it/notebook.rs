@@ -1,18 +1,18 @@
-//! An operator's notebook, in its order: create a cluster, look at it, use it, lose members, back up,
-//! restore under a new id, make the mistake with `--initial-cluster` and mend it. Each step with etcd's
-//! tools and with our own, on three members that have an address each; once without certificates and once
-//! with.
+//! Follows an operator's runbook step by step: create a cluster, inspect it, use it, lose members,
+//! back up, restore with a new cluster ID, then restore with a wrong `--initial-cluster` and fix
+//! that. The steps use both etcd's tools and Quorate's, on three members with separate IP
+//! addresses, once without TLS and once with it.
 
-use crate::certificates::{Authority, Pair, Subject};
+use crate::certificates::{CertificateAuthority, Pair, Subject};
 use crate::harness::{Cluster, Member, Ran, TempDir, free_port, is_quorate, tools};
 use quorate_requires::requires;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What connections are made with.
+/// The CA and the certificate that all members and clients use.
 struct Pki {
     authority: PathBuf,
     pair: Pair,
@@ -20,13 +20,13 @@ struct Pki {
 
 impl Pki {
     fn new(dir: &Path) -> Pki {
-        let authority = Authority::new(dir, "notebook");
-        // Whoever dials does so from the first of them.
+        let authority = CertificateAuthority::new(dir, "notebook");
+        // Outgoing loopback connections come from 127.0.0.1, so the certificate must include it.
         let hosts = ["127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"];
         let pair = authority.issue(&Subject { hosts: &hosts, ..Subject::new("everybody", 1) });
         Pki { authority: authority.file.clone(), pair }
     }
-    /// As `--cacert`, `--cert` and `--key` want it.
+    /// Returns the `--cacert`, `--cert` and `--key` flags.
     fn client_flags(&self) -> Vec<String> {
         vec![
             format!("--cacert={}", self.authority.display()),
@@ -106,7 +106,7 @@ impl Hosts {
             host.member.terminate();
         });
     }
-    /// Until every member serves reads.
+    /// Waits until every member serves reads.
     fn wait(&self) {
         let begun = Instant::now();
         loop {
@@ -115,7 +115,7 @@ impl Hosts {
                 return;
             }
             let log = || self.hosts[0].member.log_text();
-            assert!(begun.elapsed() < PATIENCE, "{health:?}\n{}", log());
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "{health:?}\n{}", log());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -132,15 +132,16 @@ impl Hosts {
     fn ours(&self, args: &[&str]) -> Ran {
         self.run(Command::new(linked("etcdctl")), args)
     }
-    /// With both, which have to say the same.
+    /// Runs the command with stock etcdctl and with Quorate's, asserts that their output matches,
+    /// and returns it.
     fn both(&self, args: &[&str]) -> String {
         let [stock, ours] = [self.stock(args), self.ours(args)];
         assert_eq!((stock.code, ours.code), (0, 0), "{args:?}: {stock:?} {ours:?}");
-        assert_eq!(without_drawing(&stock.stdout), without_drawing(&ours.stdout), "{args:?}");
+        assert_eq!(without_borders(&stock.stdout), without_borders(&ours.stdout), "{args:?}");
         ours.stdout
     }
 
-    /// Restores every member from `file` and makes the new directories the members'.
+    /// Restores every member from `file`, and points its flags at the new data directory.
     fn restore(&mut self, file: &Path, tool: Tool, token: &str) {
         let all = self.initial_cluster(&[0, 1, 2]);
         (0..3).for_each(|at| drop(self.restore_one(at, file, tool, token, &all)));
@@ -158,7 +159,8 @@ impl Hosts {
         let mut command = tool.command();
         command.env("ETCDCTL_API", "3").args(["snapshot", "restore"]).arg(file);
         if matches!(tool, Tool::Linked("etcdctl")) {
-            // Runbooks pass the connection flags to every command. A user alone would need a password.
+            // Runbooks pass the connection flags to every command. `--user` has no password here,
+            // which would be needed if the tool connected.
             command.args([&format!("--endpoints={}", self.hosts[at].client), "--user=root"]);
             command.args(self.pki.as_ref().map_or(Vec::new(), Pki::client_flags));
         }
@@ -184,8 +186,8 @@ fn ran(output: std::io::Result<Output>) -> Ran {
     output.expect("the tool starts").into()
 }
 
-/// Tables of different releases are drawn with different lines.
-fn without_drawing(text: &str) -> Vec<String> {
+/// Splits `text` into words without table borders, which differ between etcdctl releases.
+fn without_borders(text: &str) -> Vec<String> {
     let words = text.split(|c: char| c.is_whitespace() || "+-|┌┐└┘├┤┬┴┼─│".contains(c));
     words.filter(|word| !word.is_empty()).map(str::to_string).collect()
 }
@@ -193,7 +195,7 @@ fn without_drawing(text: &str) -> Vec<String> {
 #[derive(Clone, Copy, Debug)]
 enum Tool {
     Ours,
-    /// Our binary under one of etcd's names.
+    /// Quorate's binary, linked under one of etcd's names.
     Linked(&'static str),
     Etcdctl,
     Etcdutl,
@@ -224,21 +226,21 @@ fn whole_notebook(name: &str, with_certificates: bool) {
     if !is_quorate() {
         return;
     }
-    // 1 to 3: created, and looked at.
+    // Steps 1 to 3: create the cluster and inspect it.
     let mut hosts = Hosts::new(name, with_certificates);
     hosts.start();
     let members = hosts.both(&["member", "list", "--write-out=table"]);
     assert_eq!(members.matches("started").count(), 3, "{members}");
     assert!(members.contains("| IS LEARNER |"), "{members}");
     for args in [["endpoint", "status"], ["endpoint", "health"]] {
-        for told in [hosts.stock(&args), hosts.ours(&args)] {
-            // Older tools say who is well where errors go.
-            let lines = told.stdout.lines().chain(told.stderr.lines()).count();
-            assert_eq!((told.code, lines), (0, 3), "{told:?}");
+        for result in [hosts.stock(&args), hosts.ours(&args)] {
+            // Older versions of etcdctl print the health to stderr.
+            let lines = result.stdout.lines().chain(result.stderr.lines()).count();
+            assert_eq!((result.code, lines), (0, 3), "{result:?}");
         }
     }
 
-    // 4: keys.
+    // Step 4: write and read keys.
     hosts.both(&["put", "foo", "hello world"]);
     assert_eq!(hosts.both(&["get", "foo"]), "foo\nhello world\n");
     hosts.both(&["put", "foo2", "more"]);
@@ -248,7 +250,7 @@ fn whole_notebook(name: &str, with_certificates: bool) {
         ("1\n".to_string(), "0\n".to_string())
     });
 
-    // 5: one of three may be lost, and no more.
+    // Step 5: the cluster tolerates the loss of one member, but not of two.
     hosts.hosts[2].member.kill();
     assert_eq!(hosts.ours(&["put", "foo", "with two"]).code, 0);
     hosts.hosts[1].member.kill();
@@ -259,7 +261,7 @@ fn whole_notebook(name: &str, with_certificates: bool) {
     hosts.wait();
     hosts.both(&["put", "foo", "with all"]);
 
-    // 6: backups.
+    // Step 6: take backups.
     let dir = hosts.dir.path().to_path_buf();
     let [by_stock, by_ours] = ["stock", "ours"].map(|by| dir.join(by).join("snapshot.db"));
     for (file, is_ours) in [(&by_stock, false), (&by_ours, true)] {
@@ -278,9 +280,9 @@ fn whole_notebook(name: &str, with_certificates: bool) {
     let status = |tool: Tool, file: &Path| {
         let mut command = tool.command();
         command.env("ETCDCTL_API", "3").args(["snapshot", "status", "--write-out=table"]);
-        let told = ran(command.arg(file).output());
-        assert_eq!(told.code, 0, "{told:?}");
-        without_drawing(&told.stdout)
+        let result = ran(command.arg(file).output());
+        assert_eq!(result.code, 0, "{result:?}");
+        without_borders(&result.stdout)
     };
     assert_eq!(status(Tool::Ours, &by_ours), status(Tool::Etcdctl, &by_stock));
     for name in ["etcdctl", "etcdutl"] {
@@ -291,7 +293,8 @@ fn whole_notebook(name: &str, with_certificates: bool) {
     hosts.stop();
     std::fs::copy(hosts.hosts[1].member.data_dir.join("member/snap/db"), &copy).expect("copied");
 
-    // 7: restored on all three, under another id each time. What was written since is gone.
+    // Step 7: restore all three members, with new IDs each time. Writes made after the backup are
+    // gone.
     let mut ids = vec![members];
     let mut sources = vec![
         (&by_ours, Tool::Linked("etcdctl")),
@@ -313,21 +316,21 @@ fn whole_notebook(name: &str, with_certificates: bool) {
         hosts.stop();
     }
 
-    // 9: the mistake, and its cure.
+    // Step 9: restore two members with different `--initial-cluster` values, then fix that.
     let alone = hosts.initial_cluster(&[0]);
     let pair = hosts.initial_cluster(&[0, 1]);
-    let told = [
+    let result = [
         hosts.restore_one(0, &by_ours, Tool::Ours, "mistake", &alone),
         hosts.restore_one(1, &by_ours, Tool::Ours, "mistake", &pair),
     ];
-    let clusters = told.map(|told| {
+    let clusters = result.map(|result| {
         let cluster =
-            told.split("to cluster ").nth(1).and_then(|rest| rest.split([',', '\n']).next());
+            result.split("to cluster ").nth(1).and_then(|rest| rest.split([',', '\n']).next());
         cluster.expect("restore names the cluster").to_string()
     });
     hosts.hosts[..2].iter_mut().for_each(|host| host.member.start());
     for host in &hosts.hosts[..2] {
-        host.member.says(&["cluster ID mismatch", &clusters[0], &clusters[1]]);
+        host.member.wait_for_log(&["cluster ID mismatch", &clusters[0], &clusters[1]]);
     }
     hosts.hosts[..2].iter_mut().for_each(|host| {
         host.member.terminate();
@@ -349,7 +352,7 @@ fn and_once_more_with_certificates() {
     whole_notebook("notebook-tls", true);
 }
 
-/// The notebook's own addresses and ids.
+/// With the addresses and tokens of the runbook, a restore yields the IDs that the runbook shows.
 #[test]
 fn ids_follow_from_addresses_and_token() {
     if !is_quorate() {

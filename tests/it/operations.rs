@@ -1,7 +1,7 @@
-//! What operators and their tools do: manifests, units and files that were written for etcd, machines
-//! that are renamed and moved, and what systemd is told.
+//! Tests deployment scenarios: manifests, systemd units and configuration files written for etcd,
+//! renamed and moved machines, and notifications to systemd.
 
-use crate::certificates::{Authority, Pair, Subject};
+use crate::certificates::{CertificateAuthority, Pair, Subject};
 use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate, runtime};
 use quorate_requires::requires;
 use std::os::unix::net::UnixDatagram;
@@ -9,10 +9,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What Debian's unit sets, with the addresses that its defaults file has commented out, and the
-/// part of systemd that waits for the service.
+/// Starts a member with the environment of Debian's unit, plus the addresses that are commented out
+/// in its defaults file. The test acts as systemd's notification socket.
 #[test]
 fn debians_unit_starts_it_and_systemd_hears_how_it_is() {
     if !is_quorate() {
@@ -22,17 +22,17 @@ fn debians_unit_starts_it_and_systemd_hears_how_it_is() {
     let (dir, member) = (cluster.dir.path(), &mut cluster.members[0]);
     let socket = dir.join("notify");
     let systemd = UnixDatagram::bind(&socket).expect("bound");
-    systemd.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-    let heard = |word: &str| {
+    systemd.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
+    let expect_notification = |word: &str| {
         let mut text = [0; 200];
         loop {
             let length = systemd.recv(&mut text).unwrap_or_else(|_| panic!("{word} is not heard"));
-            let told = String::from_utf8_lossy(&text[..length]);
-            if told.lines().any(|line| line == word) {
+            let message = String::from_utf8_lossy(&text[..length]);
+            if message.lines().any(|line| line == word) {
                 return;
             }
-            // In between there is nothing but signs of life.
-            assert!(told.starts_with("WATCHDOG"), "{told} instead of {word}");
+            // Only watchdog pings may arrive between the expected notifications.
+            assert!(message.starts_with("WATCHDOG"), "{message} instead of {word}");
         }
     };
     let client_url = format!("http://{}", member.client());
@@ -49,13 +49,13 @@ fn debians_unit_starts_it_and_systemd_hears_how_it_is() {
         ("WATCHDOG_USEC", "400000".to_string()),
     ]);
     member.start();
-    heard("READY=1");
+    expect_notification("READY=1");
     let health = http_get(&member.client(), "/health").expect("it serves when it says so");
     assert_eq!(health.0, 200);
-    heard("WATCHDOG=1");
-    heard("WATCHDOG=1");
+    expect_notification("WATCHDOG=1");
+    expect_notification("WATCHDOG=1");
     member.terminate();
-    heard("STOPPING=1");
+    expect_notification("STOPPING=1");
 }
 
 #[requires(etcdctl)]
@@ -79,14 +79,14 @@ fn a_configuration_file_is_all_that_counts() {
     member.args = vec![format!("--config-file={}", path.display()), "--name=typed".to_string()];
     member.env = Some(vec![("ETCD_NAME", "set".to_string())]);
     member.start();
-    member.serves();
+    member.wait_until_serving();
     let log = std::fs::read_to_string(log).expect("the log is where the file says");
     assert!(!log.is_empty());
     let members = member.ctl().ok(&["member", "list"]);
     assert!(members.contains(", filed, "), "{members}");
 }
 
-/// The manifest's command line as kubeadm writes it for a control plane at `host`.
+/// The values from which kubeadm builds etcd's command line for a control plane node at `host`.
 struct ControlPlane<'a> {
     name: &'a str,
     host: &'a str,
@@ -100,7 +100,8 @@ impl ControlPlane<'_> {
         format!("https://{}:{}", self.host, self.peer)
     }
 
-    /// What is asked of the member in plain text is asked at the metrics' port.
+    /// Starts a member with kubeadm's command line. Its `client_port` is the metrics port, so that
+    /// the harness can probe it without TLS.
     fn start(&self, dir: &Path, pki: &Pki, version: [&str; 2], cluster: &[String]) -> Member {
         let ControlPlane { name, host, client, metrics, .. } = *self;
         let (peer_url, authority) = (self.peer_url(), pki.authority.display());
@@ -154,7 +155,7 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
     ];
     let newer = ["--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s"];
     let dir = TempDir::new("kubeadm");
-    let authority = Authority::new(dir.path(), "etcd-ca");
+    let authority = CertificateAuthority::new(dir.path(), "etcd-ca");
     let hosts = ["localhost", "127.0.0.1", "127.0.0.2", "127.0.0.3"];
     let issue =
         |name, serial| authority.issue(&Subject { hosts: &hosts, ..Subject::new(name, serial) });
@@ -170,9 +171,9 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
         peer: free_port(),
         metrics: free_port(),
     };
-    // The kubelet asks at the metrics' port, in plain text.
+    // The kubelet sends its probes to the metrics port, without TLS.
     let probes = |member: &Member| {
-        member.serves();
+        member.wait_until_serving();
         for path in ["/health?exclude=NOSPACE&serializable=true", "/livez", "/readyz"] {
             let answer = http_get(&member.client(), path).expect("it answers");
             assert_eq!(answer.0, 200, "{path}: {answer:?}\n{}", member.log_text());
@@ -192,25 +193,25 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
         format!("--cert={}", pki.server.certificate.display()),
         format!("--key={}", pki.server.key.display()),
     );
-    let ask = |args: &[&str]| ctl.ok(&[&[&*ca, &*cert, &*key], args].concat());
+    let ctl_with_tls = |args: &[&str]| ctl.ok(&[&[&*ca, &*cert, &*key], args].concat());
     let second = plane("node2", "127.0.0.3");
-    ask(&["member", "add", "node2", "--learner", &format!("--peer-urls={}", second.peer_url())]);
+    ctl_with_tls(&["member", "add", "node2", "--learner", &format!("--peer-urls={}", second.peer_url())]);
     cluster.push(format!("node2={}", second.peer_url()));
     let joined = second.start(dir.path(), &pki, newer, &cluster);
-    joined.says(&["ready to serve client requests"]);
-    let members = ask(&["member", "list"]);
+    joined.wait_for_log(&["ready to serve client requests"]);
+    let members = ctl_with_tls(&["member", "list"]);
     let id = members.lines().find(|line| line.contains("node2")).and_then(|l| l.split(',').next());
     let begun = Instant::now();
-    // It may be asked for too early.
+    // Retry, because the learner may not have caught up yet.
     while ctl.run(&[&*ca, &cert, &key, "member", "promote", id.expect("it is a member")]).code != 0
     {
-        assert!(begun.elapsed() < PATIENCE, "{}", joined.log_text());
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", joined.log_text());
         std::thread::sleep(Duration::from_millis(200));
     }
     probes(&joined);
 }
 
-/// A host name in one place and its address in the other.
+/// Peer URLs match if one has a host name and the other has that host's IP address.
 #[requires(etcdctl, host_address)]
 #[test]
 fn members_are_compared_by_where_they_are() {
@@ -229,7 +230,7 @@ fn members_are_compared_by_where_they_are() {
     member.set_flag("--initial-cluster", &format!("m1=http://{name}:{port}"));
     member.start();
     cluster.wait_ready();
-    // The members are known by address, and the newcomer's list has names.
+    // The membership has IP addresses, and the new member's flags use the host name.
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     let (client, peer) = (free_port(), free_port());
     ctl.ok(&["member", "add", "m2", &format!("--peer-urls=http://{address}:{peer}")]);
@@ -238,16 +239,16 @@ fn members_are_compared_by_where_they_are() {
     joined.set_flag("--listen-peer-urls", &format!("http://0.0.0.0:{peer}"));
     joined.set_flag("--initial-advertise-peer-urls", &format!("http://{name}:{peer}"));
     joined.start();
-    joined.serves();
+    joined.wait_until_serving();
 }
 
-/// A container that is made anew with other settings, on the volume of before.
+/// Models a container that is recreated with different flags on its existing volume.
 #[test]
 fn the_data_directory_decides_who_a_member_is() {
     let mut cluster = Cluster::start("recreated", 1, &[]);
     let member = &mut cluster.members[0];
-    // Its name is known once it has told it to the cluster.
-    member.says(&["ready to serve client requests"]);
+    // Wait until the member has published its name to the cluster.
+    member.wait_for_log(&["ready to serve client requests"]);
     member.terminate();
     let url = format!("http://127.0.0.1:{}", free_port());
     member.set_flag("--name", "another");
@@ -291,25 +292,26 @@ fn old_revisions_are_compacted_by_time() {
     for value in ["1", "2", "3"] {
         ctl.ok(&["put", "a", value]);
     }
-    member.says(&["starting auto periodic compaction"]);
-    member.says(&["completed auto periodic compaction"]);
+    member.wait_for_log(&["starting auto periodic compaction"]);
+    member.wait_for_log(&["completed auto periodic compaction"]);
     let begun = Instant::now();
     loop {
         let old = ctl.run(&["get", "a", "--rev=2"]);
         if old.stderr.contains("required revision has been compacted") {
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "{old:?}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{old:?}");
         std::thread::sleep(Duration::from_millis(100));
     }
     assert_eq!(ctl.ok(&["get", "a"]), "a\n3\n");
 }
 
-/// The body of the first request that a collector gets, at a port of its own.
+/// Starts a mock trace collector. Returns its port, and a channel that yields the path and body of
+/// the first request.
 fn collector() -> (u16, std::sync::mpsc::Receiver<(String, Vec<u8>)>) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = listener.local_addr().expect("it is bound").port();
-    let (heard, hear) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         runtime().block_on(async {
             let (socket, _) = listener.accept().expect("the server dials it");
@@ -318,7 +320,7 @@ fn collector() -> (u16, std::sync::mpsc::Receiver<(String, Vec<u8>)>) {
             let mut connection = h2::server::handshake(socket).await.expect("HTTP/2");
             let (request, mut answer) =
                 connection.accept().await.expect("a request").expect("HTTP/2");
-            // Whoever accepts moves the bytes of all streams.
+            // In h2, polling `accept` drives the I/O of all streams on the connection.
             tokio::spawn(async move { while connection.accept().await.is_some() {} });
             let path = request.uri().path().to_string();
             let mut stream = request.into_body();
@@ -330,11 +332,11 @@ fn collector() -> (u16, std::sync::mpsc::Receiver<(String, Vec<u8>)>) {
             }
             let ok = http::Response::builder().header("grpc-status", "0").body(());
             let _ = answer.send_response(ok.expect("an answer"), true);
-            let _ = heard.send((path, body));
+            let _ = sender.send((path, body));
             std::future::pending::<()>().await;
         });
     });
-    (port, hear)
+    (port, receiver)
 }
 
 #[requires(etcdctl)]
@@ -343,7 +345,7 @@ fn traces_of_requests_reach_a_collector() {
     if !is_quorate() {
         return;
     }
-    let (port, hear) = collector();
+    let (port, receiver) = collector();
     let address = format!("--distributed-tracing-address=127.0.0.1:{port}");
     let flags = [
         "--experimental-enable-distributed-tracing",
@@ -353,7 +355,7 @@ fn traces_of_requests_reach_a_collector() {
     ];
     let cluster = Cluster::start("traces", 1, &flags);
     Etcdctl { endpoints: cluster.endpoints() }.ok(&["put", "a", "b"]);
-    let (path, body) = hear.recv_timeout(PATIENCE).expect("traces arrive");
+    let (path, body) = receiver.recv_timeout(WAIT_TIMEOUT).expect("traces arrive");
     assert_eq!(path, "/opentelemetry.proto.collector.trace.v1.TraceService/Export");
     let body = String::from_utf8_lossy(&body);
     for part in ["a-service", "etcdserverpb.KV/Put", "rpc.grpc.status_code"] {
@@ -361,7 +363,8 @@ fn traces_of_requests_reach_a_collector() {
     }
 }
 
-/// kubeadm asks for the check, and the kubelet kills a member that ignores SIGTERM.
+/// kubeadm enables the initial corruption check, and the kubelet kills a member that ignores
+/// SIGTERM.
 #[test]
 fn sigterm_during_the_initial_corruption_check_stops_the_member() {
     // The check waits for the other two members, which never start, and then for an election timeout.
@@ -369,7 +372,7 @@ fn sigterm_during_the_initial_corruption_check_stops_the_member() {
     let mut cluster = Cluster::prepare("early-stop", 3, &flags);
     let member = &mut cluster.members[0];
     member.start();
-    member.says(&["starting initial corruption check"]);
+    member.wait_for_log(&["starting initial corruption check"]);
     let (status, _) = member.terminate();
     assert_eq!(status.code(), Some(0), "{}", member.log_text());
     assert!(!member.log_text().contains("corruption checking passed"), "{}", member.log_text());

@@ -1,4 +1,5 @@
-//! What docs/ says: its commands run as they stand, its links lead somewhere, and its tables have every row.
+//! Tests the pages in docs/: their commands run as written, their links resolve, and their tables
+//! are complete.
 
 use crate::harness::{TempDir, is_quorate, tools};
 use quorate::api::errors;
@@ -10,7 +11,7 @@ fn docs() -> PathBuf {
     crate::harness::repository().join("docs")
 }
 
-/// The page's blocks of commands, one after the other.
+/// Returns the page's `sh` code blocks, concatenated.
 pub fn commands(page: &str) -> String {
     let path = crate::harness::repository().join("docs").join(page);
     let text = std::fs::read_to_string(&path).expect("the page is there");
@@ -18,12 +19,14 @@ pub fn commands(page: &str) -> String {
     blocks.map(|block| block.split("```").next().unwrap_or_default()).collect()
 }
 
-/// Runs it after the example cluster's, on three addresses of its own.
+/// Starts the example cluster on three addresses with the prefix `net`, then runs the page's
+/// commands.
 pub fn works(page: &str, net: &str) {
     runs(page, &(commands("recovery/README.md") + &commands(page)), net, &[]);
 }
 
-/// `more` are directories of programs that it needs. The test needs `#[requires(etcdctl)]`.
+/// Runs `commands` in bash and asserts that they succeed. The directories in `more` are prepended
+/// to the `PATH`. The test needs `#[requires(etcdctl)]`.
 pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
     if !is_quorate() {
         return;
@@ -34,16 +37,17 @@ pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
     let path = std::env::join_paths(first.chain(std::env::split_paths(&path))).expect("no colons");
     let script =
         format!("set -eu -o pipefail\ntrap 'kill -9 $(jobs -p) 2>/dev/null' EXIT\n{commands}");
-    // Its own output goes to a file: members that outlive a failed script would hold a pipe open.
-    let told = dir.path().join("told");
-    let file = || Stdio::from(std::fs::File::options().append(true).open(&told).expect("opened"));
-    std::fs::write(&told, "").expect("written");
+    // Send the output to a file, because members that outlive a failed script would hold a pipe
+    // open.
+    let output_path = dir.path().join("output");
+    let file = || Stdio::from(std::fs::File::options().append(true).open(&output_path).expect("opened"));
+    std::fs::write(&output_path, "").expect("written");
     let mut bash = Command::new("timeout");
     bash.args(["100", "bash", "-xc", &script]).current_dir(dir.path());
     bash.env("PATH", path).env("net", net).stdin(Stdio::null()).stdout(file()).stderr(file());
     let ended = bash.status().expect("bash starts");
-    let told = std::fs::read_to_string(told).unwrap_or_default();
-    assert!(ended.success(), "{page}: {ended}\n{told}");
+    let output_text = std::fs::read_to_string(output_path).unwrap_or_default();
+    assert!(ended.success(), "{page}: {ended}\n{output_text}");
 }
 
 #[requires(etcdctl)]

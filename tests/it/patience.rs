@@ -1,5 +1,4 @@
-//! What clients say besides the request itself: how long they wait, how they compress, whom they
-//! think they talk to.
+//! Tests the request metadata that clients send: deadlines, compression and `:authority`.
 
 use crate::harness::{Cluster, channel};
 use crate::web::{Web, b64};
@@ -15,19 +14,19 @@ fn an_rpc_ends_with_the_clients_patience_and_its_work_with_it() {
     let web = Web::new(&cluster.members[0].client());
     let lock = format!("{{\"name\":\"{}\"}}", b64("m"));
     web.ok("/v3/lock/lock", &lock);
-    let hasty = web.with("Grpc-Timeout", "300m");
+    let with_deadline = web.with("Grpc-Timeout", "300m");
     let late = r#"{"code":4,"message":"context deadline exceeded"}"#;
-    hasty.answers("/v3/lock/lock", &lock, 504, late);
-    // The key that waited in line goes with it.
+    with_deadline.assert_response("/v3/lock/lock", &lock, 504, late);
+    // The timed-out lock request also deletes its waiter key.
     let keys = format!("{{\"key\":\"{}\",\"range_end\":\"{}\"}}", b64("m/"), b64("m0"));
     let begun = Instant::now();
     while web.ok("/v3/kv/range", &keys)["count"] != json!("1") {
         assert!(begun.elapsed() < Duration::from_secs(20), "a key waits for nobody");
         std::thread::sleep(Duration::from_millis(20));
     }
-    // A stream that has begun ends by its time too.
+    // The deadline also ends a stream that has already started.
     let watch = format!("{{\"create_request\":{{\"key\":\"{}\"}}}}", b64("x"));
-    let mut events = hasty.open("POST", "/v3/watch", &watch);
+    let mut events = with_deadline.open("POST", "/v3/watch", &watch);
     assert_eq!(events.line().expect("an answer")["result"]["created"], json!(true));
     assert_eq!(events.line().expect("an error")["error"]["code"], json!(4));
     assert_eq!(events.line(), None);
@@ -49,14 +48,15 @@ async fn who_compresses_is_understood_and_answered_so() {
         assert_eq!(found, encoding);
         assert_eq!(answer.into_inner().kvs[0].value, value);
     }
-    // Small on the wire, and more than a request may be.
+    // The request is small when compressed, but exceeds the size limit when decompressed.
     let bomb =
         pb::PutRequest { key: "k".into(), value: vec![0; 8 << 20].into(), ..Default::default() };
     let refused = gzip.put(bomb).await.expect_err("too large");
     assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused:?}");
 }
 
-/// Debian's etcdctl of 3.4 sends its endpoint as `:authority`, and early clients of 3.5 a list.
+/// Debian's etcdctl 3.4 sends its endpoint URL as `:authority`, and early 3.5 clients send a list
+/// of endpoints.
 #[test]
 fn an_authority_that_is_none_is_overlooked() {
     use std::io::{Read as _, Write as _};
@@ -68,7 +68,8 @@ fn an_authority_that_is_none_is_overlooked() {
             out.push(value.len() as u8);
             out.extend_from_slice(value.as_bytes());
         };
-        // :method POST, :scheme http; the other names are in HPACK's table as well, but for `te`.
+        // `:method POST` and `:scheme http`. The other names, except `te`, are also indexes into
+        // HPACK's static table.
         let mut headers = vec![0x83, 0x86];
         literal(&mut headers, &[0x41], authority);
         literal(&mut headers, &[0x04], "/etcdserverpb.Maintenance/Status");
@@ -83,7 +84,8 @@ fn an_authority_that_is_none_is_overlooked() {
             std::net::TcpStream::connect(cluster.members[0].client()).expect("accepted");
         socket.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
         socket.write_all(&bytes).expect("sent");
-        // The first frame about the request: its head, or that it was refused.
+        // Find the first frame on the request's stream. It is HEADERS (type 1) unless the request
+        // was refused.
         let kind = loop {
             let mut head = [0; 9];
             socket.read_exact(&mut head).expect("a frame");

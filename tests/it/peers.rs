@@ -1,5 +1,5 @@
-//! Whoever reaches a member's peer port: strangers, impostors, and members whose disk has changed.
-//! Each speaks the members' own protocol, on loopback and for a bounded time.
+//! Tests a member's peer port against unknown peers, impostors, and members whose data directory
+//! has changed. The test speaks the peer protocol itself, on loopback and for a bounded time.
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, TempDir, free_port, runtime, wait_serving};
@@ -22,37 +22,38 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How long impostors are at work.
-const SIEGE: Duration = Duration::from_secs(3);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the impostors keep running.
+const IMPOSTOR_DURATION: Duration = Duration::from_secs(3);
 
 /// One connection to or from a member.
-struct Line {
+struct PeerConnection {
     socket: TcpStream,
     buf: BytesMut,
 }
 
-impl Line {
-    fn over(socket: TcpStream) -> Line {
-        socket.set_read_timeout(Some(PATIENCE)).expect("a socket takes a timeout");
-        Line { socket, buf: BytesMut::new() }
+impl PeerConnection {
+    fn over(socket: TcpStream) -> PeerConnection {
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket takes a timeout");
+        PeerConnection { socket, buf: BytesMut::new() }
     }
-    fn to(member: &Member) -> Line {
-        Line::over(TcpStream::connect(("127.0.0.1", member.peer_port)).expect("it listens"))
+    fn to(member: &Member) -> PeerConnection {
+        PeerConnection::over(TcpStream::connect(("127.0.0.1", member.peer_port)).expect("it listens"))
     }
-    fn say(&mut self, greeting: &Greeting) {
+    fn send_greeting(&mut self, greeting: &Greeting) {
         let mut payload = BytesMut::new();
         encode_greeting(greeting, &mut payload);
         self.put(&payload);
     }
-    /// It may have hung up by now.
+    /// Sends one frame. Write errors are ignored, because the member may have closed the
+    /// connection.
     fn put(&mut self, payload: &[u8]) {
         let mut frame = BytesMut::new();
         put_frame(&mut frame, payload);
         let _ = self.socket.write_all(&frame);
     }
-    /// `None` once it has hung up.
-    fn hear(&mut self) -> Option<Bytes> {
+    /// Receives one frame, or returns `None` once the member has closed the connection.
+    fn receive(&mut self) -> Option<Bytes> {
         loop {
             if let Some(payload) = split_frame(&mut self.buf, 1 << 20).expect("a frame") {
                 return Some(payload);
@@ -67,7 +68,7 @@ impl Line {
         }
     }
     fn greeting(&mut self) -> Option<Greeting> {
-        self.hear().map(|payload| decode_greeting(&payload).expect("a greeting"))
+        self.receive().map(|payload| decode_greeting(&payload).expect("a greeting"))
     }
     fn raft(&mut self, from: NodeId, to: NodeId, term: u64, body: MessageBody) {
         let message = Message { group: GroupId::ROOT, from, to, term: Term(term), body };
@@ -78,9 +79,9 @@ impl Line {
 }
 
 fn roster(member: &Member) -> Option<Roster> {
-    let mut line = Line::to(member);
-    line.say(&Greeting::Question { protocol_version: PROTOCOL_VERSION });
-    match line.greeting() {
+    let mut connection = PeerConnection::to(member);
+    connection.send_greeting(&Greeting::Question { protocol_version: PROTOCOL_VERSION });
+    match connection.greeting() {
         Some(Greeting::Roster(roster)) => Some(roster),
         _ => None,
     }
@@ -91,7 +92,7 @@ fn id_of(roster: &Roster, member: &Member) -> NodeId {
     roster.members.iter().find(is).expect("it is in the cluster").id
 }
 
-/// Who says that it is `node`, reached at `port`, and what it has made up for an incarnation.
+/// Returns an identity that claims to be `node` at `port`, with a made-up incarnation.
 fn impostor(cluster: ClusterId, node: NodeId, port: u16) -> LocalIdentity {
     LocalIdentity {
         cluster,
@@ -102,26 +103,27 @@ fn impostor(cluster: ClusterId, node: NodeId, port: u16) -> LocalIdentity {
     }
 }
 
-/// The whole of a dialer's handshake, as far as the member goes along.
-fn greet(
+/// Performs the dialer's side of the handshake. Returns the connection, and the member's verdict if
+/// it sent one.
+fn dial(
     member: &Member,
     to: NodeId,
-    speaker: &LocalIdentity,
+    dialer: &LocalIdentity,
     book: &PeerBook,
-) -> (Line, Option<Verdict>) {
-    let mut line = Line::to(member);
-    let hello = speaker.hello(to, StreamKind::Messages, 1);
-    line.say(&Greeting::Hello(hello.clone()));
-    let mut answer = line.greeting();
+) -> (PeerConnection, Option<Verdict>) {
+    let mut connection = PeerConnection::to(member);
+    let hello = dialer.hello(to, StreamKind::Messages, 1);
+    connection.send_greeting(&Greeting::Hello(hello.clone()));
+    let mut answer = connection.greeting();
     if let Some(Greeting::Again { nonce }) = answer {
-        line.say(&Greeting::Hello(speaker.proven(book, Side::Dialer, nonce, hello)));
-        answer = line.greeting();
+        connection.send_greeting(&Greeting::Hello(dialer.proven(book, Side::Dialer, nonce, hello)));
+        answer = connection.greeting();
     }
     let verdict = match answer {
         Some(Greeting::Reply(reply)) => Some(reply.verdict),
         _ => None,
     };
-    (line, verdict)
+    (connection, verdict)
 }
 
 fn put(member: &Member, key: &str) {
@@ -133,60 +135,60 @@ fn put(member: &Member, key: &str) {
 fn term(member: &Member) -> u64 {
     let client = member.client();
     let status = runtime().block_on(async { Client::new(&client).status().await });
-    status.expect("it tells its status").raft_term
+    status.expect("a status").raft_term
 }
 
-/// What a leader of that term would say, and what a candidate.
-fn shout(line: &mut Line, from: NodeId, to: NodeId, term: u64) {
+/// Sends a vote request, a heartbeat and a vote reply, all with the given term.
+fn send_term(connection: &mut PeerConnection, from: NodeId, to: NodeId, term: u64) {
     let (last_index, last_term) = (LogIndex(1 << 40), Term(term - 1));
-    line.raft(from, to, term, MessageBody::Vote { last_index, last_term, forced: true });
-    line.raft(from, to, term, MessageBody::Heartbeat { commit: LogIndex(1), context: 0 });
-    line.raft(from, to, term, MessageBody::VoteReply { granted: false });
+    connection.raft(from, to, term, MessageBody::Vote { last_index, last_term, forced: true });
+    connection.raft(from, to, term, MessageBody::Heartbeat { commit: LogIndex(1), context: 0 });
+    connection.raft(from, to, term, MessageBody::VoteReply { granted: false });
 }
 
 #[test]
 fn no_voice_makes_a_term_leap() {
     let mut cluster = Cluster::start("leap", 3, &[]);
-    let roster = roster(&cluster.members[0]).expect("the membership is told");
+    let roster = roster(&cluster.members[0]).expect("the member sends its roster");
     let ids: Vec<NodeId> = cluster.members.iter().map(|m| id_of(&roster, m)).collect();
     cluster.members[2].terminate();
-    // Strangers, and a member's name in a stranger's mouth.
+    // Unknown peers are refused, and so are peers that claim a member's ID.
     for (name, refused) in [
         (NodeId(77), Refusal::UnknownMember { id: NodeId(77) }),
         (ids[0], Refusal::OwnId { id: ids[0] }),
     ] {
-        let stranger = impostor(roster.cluster, name, 1);
-        let (mut line, verdict) = greet(&cluster.members[0], ids[0], &stranger, &PeerBook::new());
+        let unknown_peer = impostor(roster.cluster, name, 1);
+        let (mut connection, verdict) = dial(&cluster.members[0], ids[0], &unknown_peer, &PeerBook::new());
         assert_eq!(verdict, Some(Verdict::Refuse(refused)));
-        shout(&mut line, name, ids[0], (1 << 62) - 1);
-        assert_eq!(line.hear(), None, "the door");
+        send_term(&mut connection, name, ids[0], (1 << 62) - 1);
+        assert_eq!(connection.receive(), None, "the member closes the connection");
     }
-    let stranger = impostor(roster.cluster, ids[2], 1);
-    let (_, verdict) = greet(&cluster.members[0], ids[0], &stranger, &PeerBook::new());
+    let unknown_peer = impostor(roster.cluster, ids[2], 1);
+    let (_, verdict) = dial(&cluster.members[0], ids[0], &unknown_peer, &PeerBook::new());
     assert!(
         matches!(verdict, Some(Verdict::Refuse(Refusal::IncarnationMismatch { .. }))),
         "{verdict:?}"
     );
 
-    // A member that lies, with all that a member knows.
+    // A malicious peer that has a real member's credentials passes the handshake.
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     let (own, root) =
-        whose(&disk, &cluster.members[2].data_dir, None).expect("it reads").expect("it is founded");
+        whose(&disk, &cluster.members[2].data_dir, None).expect("it reads").expect("it is bootstrapped");
     let mut liar = impostor(roster.cluster, own.node, cluster.members[2].peer_port);
     liar.incarnation = own.incarnation;
     let mut book = PeerBook::new();
     root.members.values().for_each(|row| book.add(row.id, row.incarnation));
     for (at, id) in ids[..2].iter().enumerate() {
-        let (mut line, verdict) = greet(&cluster.members[at], *id, &liar, &book);
+        let (mut connection, verdict) = dial(&cluster.members[at], *id, &liar, &book);
         assert_eq!(verdict, Some(Verdict::Accept), "{}", cluster.members[at].log_text());
         for term in [(1 << 62) - 1, 1 << 40, u64::MAX] {
-            shout(&mut line, own.node, *id, term);
+            send_term(&mut connection, own.node, *id, term);
         }
-        // It has heard all of that once it answers this.
+        // The pong shows that the member has read all the preceding frames.
         let mut ping = BytesMut::new();
         encode_peer_frame(&PeerFrame::Ping(1), &mut ping);
-        line.put(&ping);
-        line.hear().expect("a pong");
+        connection.put(&ping);
+        connection.receive().expect("a pong");
     }
     put(&cluster.members[0], "after");
     cluster.members[2].start();
@@ -200,7 +202,8 @@ fn no_voice_makes_a_term_leap() {
     put(&cluster.members[1], "after a restart");
 }
 
-/// Answers whoever dials with refusals that would end it if it believed them. How many dialed.
+/// Answers every handshake at `port` with a refusal that would stop the dialing member if it
+/// trusted the sender. Returns the number of connections.
 fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
     let listener = TcpListener::bind(("127.0.0.1", port)).expect("the port is free");
     listener.set_nonblocking(true).expect("it can be polled");
@@ -212,8 +215,8 @@ fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
         };
         socket.set_nonblocking(false).expect("it can block");
         dialed += 1;
-        let mut line = Line::over(socket);
-        let Some(Greeting::Hello(Hello { from: id, nonce, .. })) = line.greeting() else {
+        let mut connection = PeerConnection::over(socket);
+        let Some(Greeting::Hello(Hello { from: id, nonce, .. })) = connection.greeting() else {
             continue;
         };
         let refusal = match dialed % 2 {
@@ -222,7 +225,7 @@ fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
         };
         let hello = me.hello(id, StreamKind::Messages, 7);
         let hello = me.proven(&PeerBook::new(), Side::Acceptor, nonce, hello);
-        line.say(&Greeting::Reply(HelloReply { hello, verdict: Verdict::Refuse(refusal) }));
+        connection.send_greeting(&Greeting::Reply(HelloReply { hello, verdict: Verdict::Refuse(refusal) }));
     }
     dialed
 }
@@ -231,29 +234,29 @@ fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
 fn no_stranger_ends_a_member_by_refusing_it() {
     for members in [2, 3] {
         let mut cluster = Cluster::start("refuse", members, &[]);
-        let roster = roster(&cluster.members[0]).expect("the membership is told");
+        let roster = roster(&cluster.members[0]).expect("the member sends its roster");
         let last = members - 1;
         let dead = id_of(&roster, &cluster.members[last]);
         cluster.members[last].kill();
         let (own_port, dead_port) = (free_port(), cluster.members[last].peer_port);
-        let until = Instant::now() + SIEGE;
-        let stranger = impostor(roster.cluster, NodeId(77), own_port);
-        let in_its_place = impostor(roster.cluster, dead, dead_port);
-        let (at_home, at_the_dead) = std::thread::scope(|scope| {
-            let at_home = scope.spawn(|| refuse_all(own_port, stranger.clone(), until));
-            let at_the_dead = scope.spawn(|| refuse_all(dead_port, in_its_place, until));
+        let until = Instant::now() + IMPOSTOR_DURATION;
+        let unknown_peer = impostor(roster.cluster, NodeId(77), own_port);
+        let replacement = impostor(roster.cluster, dead, dead_port);
+        let (own_port_dials, dead_port_dials) = std::thread::scope(|scope| {
+            let own_port_dials = scope.spawn(|| refuse_all(own_port, unknown_peer.clone(), until));
+            let dead_port_dials = scope.spawn(|| refuse_all(dead_port, replacement, until));
             while Instant::now() < until {
                 for member in &cluster.members[..last] {
                     let to = id_of(&roster, member);
-                    greet(member, to, &stranger, &PeerBook::new());
+                    dial(member, to, &unknown_peer, &PeerBook::new());
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
-            let joined = (at_home.join(), at_the_dead.join());
+            let joined = (own_port_dials.join(), dead_port_dials.join());
             (joined.0.expect("it listened"), joined.1.expect("it listened"))
         });
-        assert_eq!(at_home, 0, "nobody is dialed on a stranger's word");
-        assert!(at_the_dead > 0, "a member's address is dialed");
+        assert_eq!(own_port_dials, 0, "an unknown peer is never dialed");
+        assert!(dead_port_dials > 0, "a member's address is dialed");
         cluster.members[last].start();
         cluster.wait_ready();
         put(&cluster.members[0], "after");
@@ -265,7 +268,7 @@ fn strangers_are_answered_and_forgotten() {
     const HELLOS: u64 = 4_000;
     let cluster = Cluster::start("strangers", 1, &[]);
     let member = &cluster.members[0];
-    let roster = roster(member).expect("the membership is told");
+    let roster = roster(member).expect("the member sends its roster");
     let (me, pid) = (id_of(&roster, member), member.pid());
     let open = || std::fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count);
     let (before, own_port) = (open(), free_port());
@@ -277,8 +280,8 @@ fn strangers_are_answered_and_forgotten() {
                 for n in 0..HELLOS / 4 {
                     let id = NodeId(1_000_000 * (1 + caller) + n);
                     assert!(roster.members.iter().all(|row| row.id != id));
-                    let stranger = impostor(cluster_id, id, own_port);
-                    let (_, verdict) = greet(member, me, &stranger, &PeerBook::new());
+                    let unknown_peer = impostor(cluster_id, id, own_port);
+                    let (_, verdict) = dial(member, me, &unknown_peer, &PeerBook::new());
                     assert_eq!(verdict, Some(Verdict::Refuse(Refusal::UnknownMember { id })));
                 }
             });
@@ -287,21 +290,21 @@ fn strangers_are_answered_and_forgotten() {
     put(member, "beside them");
     let begun = Instant::now();
     while open() > before + 4 {
-        assert!(begun.elapsed() < PATIENCE, "{} descriptors, {before} before", open());
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{} descriptors, {before} before", open());
         std::thread::sleep(Duration::from_millis(20));
     }
     listener.set_nonblocking(true).expect("it can be polled");
     let dialed = listener.accept().map(|(_, from)| from);
     assert_eq!(dialed.expect_err("nobody dials").kind(), ErrorKind::WouldBlock);
-    let told = member.log_text().matches("refused a remote peer").count() as u64;
-    assert!((1..HELLOS / 4).contains(&told), "{told} lines about {HELLOS} strangers");
+    let logged = member.log_text().matches("refused a remote peer").count() as u64;
+    assert!((1..HELLOS / 4).contains(&logged), "{logged} lines about {HELLOS} unknown peers");
 
-    // Who asks without end is not answered without end; a moment later a question is as good as any.
+    // Membership queries are rate-limited, and are answered again shortly after a burst.
     let answered = (0..300).filter(|_| self::roster(member).is_some()).count();
     let begun = Instant::now();
     assert!(answered > 0, "some are answered");
     while self::roster(member).is_none() {
-        assert!(begun.elapsed() < PATIENCE, "never answered again");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "never answered again");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -336,12 +339,12 @@ fn a_member_restored_from_an_older_copy_is_told_so() {
     std::fs::remove_dir_all(&dir).expect("it goes");
     copy_dir(&backup.path().join("copy"), &dir);
     cluster.members[2].start();
-    let status = cluster.members[2].wait_end(PATIENCE);
+    let status = cluster.members[2].wait_for_exit(WAIT_TIMEOUT);
     let log = cluster.members[2].log_text();
     assert!(!status.success() && log.contains("its data directory is an older copy"), "{log}");
     let logs: Vec<String> = cluster.members[..2].iter().map(Member::log_text).collect();
-    let told = logs.iter().filter(|log| log.contains("data directory is an older copy")).count();
-    assert_eq!(told, 1, "the leader says so, too: {logs:?}");
+    let logged = logs.iter().filter(|log| log.contains("data directory is an older copy")).count();
+    assert_eq!(logged, 1, "the leader says so, too: {logs:?}");
     put(&cluster.members[0], "without it");
 }
 
@@ -352,14 +355,15 @@ fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
     cluster.members[2].kill();
     std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("it goes");
     cluster.members[2].start();
-    cluster.members[2].says(&["a peer rejected this member"]);
-    // One says so: it goes on, and serves nothing.
+    cluster.members[2].wait_for_log(&["a peer rejected this member"]);
+    // After a refusal by only one peer, the member keeps running but serves nothing.
     assert!(wait_serving(&cluster.members[2].client(), Duration::from_millis(500)).is_err());
     cluster.members[1].start();
-    let status = cluster.members[2].wait_end(PATIENCE);
+    let status = cluster.members[2].wait_for_exit(WAIT_TIMEOUT);
     let log = cluster.members[2].log_text();
     assert!(!status.success() && log.contains("is not the one registered with"), "{log}");
-    // Who has ended may have led: a write on its way to it is lost, and its client is told so.
+    // The member that exited may have been the leader. A write forwarded to it fails, so retry
+    // once.
     let client = cluster.members[0].client();
     if runtime().block_on(async { Client::new(&client).put("meanwhile", "value").await }).is_err() {
         put(&cluster.members[0], "without it");
@@ -375,18 +379,18 @@ fn a_member_that_is_known_to_be_corrupt_does_not_serve() {
     }
     put(&cluster.members[0], "before");
     let id =
-        id_of(&roster(&cluster.members[0]).expect("the membership is told"), &cluster.members[2]);
+        id_of(&roster(&cluster.members[0]).expect("the member sends its roster"), &cluster.members[2]);
     runtime().block_on(async {
         let clients = Client::of(&cluster);
-        clients[0].accuse(id.0).await.expect("an alarm is raised");
+        clients[0].raise_corrupt_alarm(id.0).await.expect("an alarm is raised");
         clients[1].all("before").await.expect("the others are read");
         let refused = clients[2].all("before").await.expect_err("what it holds is wrong");
         assert_eq!(refused.message(), "etcdserver: corrupt cluster");
     });
     cluster.members[2].terminate();
     cluster.members[2].start();
-    let status = cluster.members[2].wait_end(PATIENCE);
+    let status = cluster.members[2].wait_for_exit(WAIT_TIMEOUT);
     let log = cluster.members[2].log_text();
-    let told = format!("{:016x} found data inconsistency with peers", id.0);
-    assert!(!status.success() && log.contains(&told), "{log}");
+    let expected = format!("{:016x} found data inconsistency with peers", id.0);
+    assert!(!status.success() && log.contains(&expected), "{log}");
 }

@@ -1,9 +1,10 @@
-//! Keyspaces on some members only: they move while clients write, read and watch at all of them.
+//! Tests keyspaces that are replicated on a subset of the members, and moves them while clients
+//! write, read and watch through all members.
 
 pub mod health;
 
 use crate::harness::{Cluster, Member, channel, http_get};
-use crate::keyspaces::{ask, ctl, ok};
+use crate::keyspaces::{post_with_host, ctl, ok};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
@@ -19,9 +20,9 @@ fn inside<T>(message: T) -> Request<T> {
 }
 
 #[track_caller]
-fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(90);
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < end, "never: {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -33,12 +34,13 @@ fn metric(member: &Member, name: &str) -> u64 {
     line.and_then(|value| value.parse().ok()).expect("a number")
 }
 
-/// Writes and reads until it is over, without ever asking twice. The revisions of its puts, and its longest wait.
-async fn write(address: &str, newest: &AtomicI64, is_over: &AtomicBool) -> (Vec<i64>, Duration) {
+/// Writes and reads without retries until `is_done` is set. Returns the revisions of the puts, and
+/// the longest time that a put and a get took together.
+async fn write(address: &str, newest: &AtomicI64, is_done: &AtomicBool) -> (Vec<i64>, Duration) {
     let mut kv = KvClient::new(channel(address));
     let (mut revisions, mut longest) = (Vec::new(), Duration::ZERO);
     let key = bytes::Bytes::from(format!("k{address}"));
-    while !is_over.load(SeqCst) {
+    while !is_done.load(SeqCst) {
         let (began, before) = (Instant::now(), newest.load(SeqCst));
         let put = kv.put(inside(pb::PutRequest { key: key.clone(), ..Default::default() })).await;
         let revision = put.expect("a put").into_inner().header.expect("a header").revision;
@@ -59,7 +61,8 @@ async fn write(address: &str, newest: &AtomicI64, is_over: &AtomicBool) -> (Vec<
     (revisions, longest)
 }
 
-/// Sees every revision up to the key `last`, and goes on where a stream ends, as clients do. That key's revision.
+/// Asserts that a watch sees every revision up to the put of the key `last`, and returns that
+/// revision. It resumes when its stream ends, as real clients do.
 async fn watch(address: &str) -> i64 {
     let mut next = 2;
     loop {
@@ -67,13 +70,13 @@ async fn watch(address: &str) -> i64 {
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision: next, ..Default::default() };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-        let asks =
+        let requests =
             tokio_stream::once(pb::WatchRequest { request_union }).chain(tokio_stream::pending());
-        let told = WatchClient::new(channel(address)).watch(inside(asks)).await;
-        let mut told = told.expect("a stream").into_inner();
-        let is_passing =
+        let responses = WatchClient::new(channel(address)).watch(inside(requests)).await;
+        let mut responses = responses.expect("a stream").into_inner();
+        let assert_transient =
             |status: &tonic::Status| assert_eq!(status.code(), Code::Unavailable, "{status}");
-        while let Ok(Some(response)) = told.message().await.inspect_err(is_passing) {
+        while let Ok(Some(response)) = responses.message().await.inspect_err(assert_transient) {
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
                 assert_eq!(kv.mod_revision, next);
                 if kv.key == "last" {
@@ -87,25 +90,25 @@ async fn watch(address: &str) -> i64 {
 
 #[test]
 fn a_keyspace_moves_ten_times_and_no_request_fails() {
-    // No election but those that are asked for, however busy the machine is.
+    // The long election timeout prevents spurious elections on a busy machine.
     let cluster = Cluster::start("moves", 5, &["--election-timeout=3000"]);
     let members = &cluster.members;
     ok(&members[0], &["keyspace", "create", "t", "--copies=3"]);
     static NEWEST: AtomicI64 = AtomicI64::new(1);
-    static IS_OVER: AtomicBool = AtomicBool::new(false);
+    static IS_DONE: AtomicBool = AtomicBool::new(false);
     let runtime = crate::harness::runtime;
     let writer =
-        |at: String| std::thread::spawn(move || runtime().block_on(write(&at, &NEWEST, &IS_OVER)));
+        |at: String| std::thread::spawn(move || runtime().block_on(write(&at, &NEWEST, &IS_DONE)));
     let writers: Vec<_> = members.iter().map(Member::client).map(writer).collect();
     let at = members[0].client();
     let watcher = std::thread::spawn(move || runtime().block_on(watch(&at)));
     for on in ["0", "123", "234", "034", "12", "4", "0", "01234", "013", "124"] {
         let on: Vec<&str> =
             on.bytes().map(|n| members[usize::from(n - b'0')].name.as_str()).collect();
-        let told = ok(&members[1], &["keyspace", "place", "t", "--on", &on.join(",")]);
-        assert!(told.starts_with(&format!("t, {}, {}, ", on.len(), on.join(" "))), "{told}");
+        let output = ok(&members[1], &["keyspace", "place", "t", "--on", &on.join(",")]);
+        assert!(output.starts_with(&format!("t, {}, {}, ", on.len(), on.join(" "))), "{output}");
     }
-    IS_OVER.store(true, SeqCst);
+    IS_DONE.store(true, SeqCst);
     let (revisions, waits): (Vec<_>, Vec<_>) =
         writers.into_iter().map(|it| it.join().expect("served")).unzip();
     ok(&members[0], &["--keyspace=t", "put", "last", "x"]);
@@ -131,15 +134,15 @@ fn a_lost_member_is_made_up_for_and_gets_its_share_back() {
     eventually("copies are missed", || metric(first, "quorate_keyspaces_short_of_copies") == 3);
     eventually("the others have all", || has(", 4, -") == 3 && has(", 0, away") == 1);
     assert_eq!(metric(first, "quorate_keyspaces_short_of_copies"), 0);
-    first.says(&["keyspace has moved", "a member was lost"]);
+    first.wait_for_log(&["keyspace has moved", "a member was lost"]);
     last.start();
     eventually("each has three again", || has(", 3, -") == 4);
-    let leads = format!(", all, -, {}, ", last.name);
+    let leader_cells = format!(", all, -, {}, ", last.name);
     eventually("it leads its share", || {
-        ok(first, &["keyspace", "where"]).matches(&leads).count() == 1
+        ok(first, &["keyspace", "where"]).matches(&leader_cells).count() == 1
     });
     assert!(ok(first, &["keyspace", "drain", &last.name]).contains(", 0, drained"));
-    eventually("it leads nothing", || !ok(first, &["keyspace", "where"]).contains(&leads));
+    eventually("it leads nothing", || !ok(first, &["keyspace", "where"]).contains(&leader_cells));
     for n in 0..4 {
         assert_eq!(ok(last, &[&format!("--keyspace=t{n}"), "get", "k"]), format!("k\nof {n}\n"));
     }
@@ -158,16 +161,17 @@ fn a_member_answers_for_what_it_does_not_have() {
         ok(here, &["keyspace", "place", name, "--on", on]);
         ok(here, &["--keyspace", name, "put", "k", "v"]);
     }
-    // A header that asks for the keyspace's name to be left out on the way.
+    // The Connection header tries to have the keyspace's name stripped when the request is
+    // forwarded.
     let host = "t.kv.test\r\nConnection: close, quorate-via-keyspace";
-    let (status, json) = ask(&here.client(), host, "/v3/kv/range", r#"{"key":"aw=="}"#);
+    let (status, json) = post_with_host(&here.client(), host, "/v3/kv/range", r#"{"key":"aw=="}"#);
     assert!(status == 200 && json.contains(r#""value":"dg==""#), "{json}");
     assert!(ok(here, &["keyspace", "list", "t"]).starts_with("t, serving, 1, 2, "));
-    // From the third member to the second, which has the fewest.
+    // The clone goes from the third member to the second, which has the fewest replicas.
     ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
     assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
 
-    // What members tell each other of a client, no client can say.
+    // A client cannot spoof the header in which members forward a client's certificate name.
     ok(here, &["--keyspace=t", "user", "add", "root:secret"]);
     ok(here, &["--keyspace=t", "auth", "enable"]);
     assert_eq!(ok(here, &["--keyspace=t", "--user=root:secret", "get", "k"]), "k\nv\n");
@@ -182,12 +186,12 @@ fn a_member_answers_for_what_it_does_not_have() {
     there.kill();
     ctl(here, &["--keyspace=t", "put", "k", "w"]).fails("its members cannot be reached");
 
-    // Who goes on alone keeps what it has, and pretends to nothing else.
+    // After `--force-new-cluster`, a member keeps the keyspaces that it hosts and drops the others.
     cluster.members.iter_mut().for_each(Member::kill);
     let here = &mut cluster.members[0];
     here.add_flag("--force-new-cluster");
     here.start();
-    here.serves();
+    here.wait_until_serving();
     assert_eq!(ok(here, &["--keyspace=own", "get", "k"]), "k\nv\n");
     ctl(here, &["--keyspace=t", "get", "k"]).fails("keyspace not found");
 }

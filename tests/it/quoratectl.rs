@@ -1,5 +1,6 @@
-//! `quoratectl` beside etcdctl 3.5: the same commands to two clusters of one, and every answer, error and
-//! exit code compared. What etcdctl 3.6 says otherwise is named below.
+//! Compares `quoratectl` with etcdctl 3.5: both run the same commands against their own
+//! single-member cluster, and must give the same output, errors and exit codes. Differences in
+//! etcdctl 3.6 are noted below.
 
 use crate::harness::{Cluster, Ran, etcd_server, is_quorate, tools};
 use quorate_requires::requires;
@@ -8,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// A line is a command; what follows `<` is typed, with `;` for the end of a line.
+/// One command per line. Text after `<` is the command's stdin, with `;` for a newline.
 const COMMANDS: &str = r#"
 put foo bar
 put foo bar2 --prev-kv
@@ -116,7 +117,7 @@ get foo --prefix --from-key
 get foo --consistency=x
 "#;
 
-/// As a shell would, for what stands above.
+/// Splits a line of `COMMANDS` into arguments, handling `\ ` and `''` as a shell would.
 fn words(line: &str) -> Vec<String> {
     let words = line.replace("\\ ", "\u{0}");
     words.split_whitespace().map(|word| word.replace('\u{0}', " ").replace("''", "")).collect()
@@ -128,7 +129,7 @@ fn run(program: &Path, endpoint: &str, line: &str) -> Ran {
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoint}")).args(words(args));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("it starts");
-    // Who needs no input may have ended by now.
+    // A command that reads no input may have exited already.
     let _ = child.stdin.take().expect("piped").write_all(typed.replace(';', "\n").as_bytes());
     let out = child.wait_with_output().expect("it ends");
     Ran {
@@ -138,8 +139,9 @@ fn run(program: &Path, endpoint: &str, line: &str) -> Ran {
     }
 }
 
-/// Without what differs from cluster to cluster and from moment to moment.
-fn plain(text: &str) -> Vec<String> {
+/// Splits output into words, drops table borders, and masks the IDs, ports and durations that vary
+/// between runs.
+fn normalize(text: &str) -> Vec<String> {
     let drawn = |c: char| "+-|┌┐└┘├┤┬┴┼─│".contains(c) || c.is_whitespace();
     let word = |word: &str| {
         let is_id = |part: &str| {
@@ -154,8 +156,8 @@ fn plain(text: &str) -> Vec<String> {
         });
         if is_time { "TIME".to_string() } else { shown.collect() }
     };
-    // The client's own log, which quoratectl does not have; and a revision that answers do not have
-    // without one, left out since 3.6.
+    // Drop etcdctl's client log, which quoratectl does not have, and a zero revision, which etcdctl
+    // omits since 3.6.
     let lines = text.lines().filter(|line| !line.starts_with("{\"level\""));
     let lines = lines.filter(|line| *line != "\"Revision\" : 0");
     lines.flat_map(|line| line.split(drawn).filter(|part| !part.is_empty()).map(word)).collect()
@@ -173,12 +175,13 @@ fn says_what_etcdctl_says() {
     for line in COMMANDS.lines().filter(|line| !line.is_empty()) {
         let theirs = run(&etcdctl, &stock.endpoints(), line);
         let mine = run(&quoratectl, &ours.endpoints(), line);
-        let seen = |ran: &Ran| (ran.code, plain(&ran.stdout), plain(&ran.stderr));
+        let seen = |ran: &Ran| (ran.code, normalize(&ran.stdout), normalize(&ran.stderr));
         assert_eq!(seen(&mine), seen(&theirs), "{line}\n{mine:?}\n{theirs:?}");
     }
 }
 
-/// A watch is a promise about the cluster, not about the member that happens to answer.
+/// A watch continues on another member when its own member dies, without losing or repeating
+/// events.
 #[test]
 fn a_watch_goes_on_at_another_member() {
     if !is_quorate() {
@@ -192,19 +195,19 @@ fn a_watch_goes_on_at_another_member() {
     let mut watch = Command::new(&ctl);
     let mut watch =
         watch.args([&endpoints, "watch", "w", "--rev=1"]).stdout(file).spawn().expect("runs");
-    for away in 0..3 {
-        cluster.members[away].kill();
-        let put = Command::new(&ctl).args([&endpoints, "put", "w", &format!("v{away}")]).status();
+    for down in 0..3 {
+        cluster.members[down].kill();
+        let put = Command::new(&ctl).args([&endpoints, "put", "w", &format!("v{down}")]).status();
         assert!(put.expect("it runs").success());
-        let seen = || std::fs::read_to_string(&out).is_ok_and(|t| t.contains(&format!("v{away}")));
+        let seen = || std::fs::read_to_string(&out).is_ok_and(|t| t.contains(&format!("v{down}")));
         for attempt in 0.. {
             if seen() {
                 break;
             }
-            assert!(attempt < 200, "event {away} has not come");
+            assert!(attempt < 200, "event {down} has not come");
             std::thread::sleep(Duration::from_millis(100));
         }
-        cluster.members[away].start();
+        cluster.members[down].start();
         cluster.wait_ready();
     }
     let text = std::fs::read_to_string(&out).expect("read");

@@ -1,12 +1,13 @@
-//! A member answers nothing from a state older than one it has served, and says why it does not answer.
+//! Tests that a member never answers from a state older than one it has already served, and that it
+//! says why when it refuses.
 
-use crate::harness::{Cluster, Member, PATIENCE, free_port, http, http_get};
+use crate::harness::{Cluster, Member, WAIT_TIMEOUT, free_port, http, http_get};
 use crate::keyspaces::ok;
 use crate::web::{Web, b64};
 use serde_json::Value;
 use std::time::Instant;
 
-/// `k`, read without a quorum.
+/// A serializable read of the key `k`, which needs no quorum.
 const LOCAL_READ: &str = r#"{"key":"aw==","serializable":true}"#;
 
 fn web(member: &Member, keyspace: &str) -> Web {
@@ -27,7 +28,7 @@ fn write(member: &Member, keyspace: &str) -> u64 {
 /// Connects as soon as the port accepts, and returns the first answer that is not UNAVAILABLE.
 fn first_answer(member: &Member, keyspace: &str, path: &str, body: &str) -> (u16, Value) {
     let began = Instant::now();
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < WAIT_TIMEOUT {
         if std::net::TcpStream::connect(member.client()).is_ok() {
             let mut stream = web(member, keyspace).open("POST", path, body);
             if stream.status == 200 && path == "/v3/watch" {
@@ -101,7 +102,7 @@ fn without_a_quorum_a_crashed_member_refuses_and_says_why() {
     let last = write(&cluster.members[0], "default");
     cluster.members.iter_mut().for_each(Member::kill);
     let member = &mut cluster.members[0];
-    // A graceful stop does not make a member current that never was.
+    // The second pass checks that a graceful stop does not mark a stale member as current.
     for _ in 0..2 {
         if member.is_running() {
             assert!(member.terminate().0.success());
@@ -109,7 +110,7 @@ fn without_a_quorum_a_crashed_member_refuses_and_says_why() {
         member.start();
         let began = Instant::now();
         while !matches!(http_get(&member.client(), "/livez"), Ok((200, _))) {
-            assert!(began.elapsed() < PATIENCE, "{}", member.log_text());
+            assert!(began.elapsed() < WAIT_TIMEOUT, "{}", member.log_text());
         }
         let why = "its last shutdown was not clean: it has no leader";
         let (status, text) = http(&member.client(), "POST", "/v3/kv/range", LOCAL_READ).unwrap();
@@ -120,7 +121,7 @@ fn without_a_quorum_a_crashed_member_refuses_and_says_why() {
         assert!(metrics.contains("\nquorate_server_is_current 0\n"));
         assert!(metrics.contains("quorate_replicas_catching_up{cause=\"unclean_shutdown\"} 1\n"));
     }
-    member.says(&["keyspaces are not served until they have caught up", "it has no leader"]);
+    member.wait_for_log(&["keyspaces are not served until they have caught up", "it has no leader"]);
     cluster.members[1].start();
     let (_, answer) = first_answer(&cluster.members[0], "default", "/v3/kv/range", LOCAL_READ);
     assert_eq!(revision(&answer), last);
@@ -136,9 +137,9 @@ fn after_a_graceful_stop_serializable_reads_need_no_quorum() {
             web(member, keyspace).ok("/v3/kv/range", r#"{"key":"aw=="}"#);
         }
     }
-    // All at once, so that a leader finds nobody to hand over to.
+    // Stop all members at once, so that a leader has no peer to transfer leadership to.
     cluster.members.iter().for_each(Member::ask_to_end);
-    cluster.members.iter_mut().for_each(|member| assert!(member.wait_end(PATIENCE).success()));
+    cluster.members.iter_mut().for_each(|member| assert!(member.wait_for_exit(WAIT_TIMEOUT).success()));
     for member in &mut cluster.members {
         for _ in 0..2 {
             member.start();

@@ -1,4 +1,4 @@
-//! The Lock and Election services, as a client of the wire sees them.
+//! Tests the Lock and Election services and RangeStream over gRPC.
 
 use crate::client::refused;
 use crate::harness::{Cluster, channel};
@@ -40,15 +40,15 @@ async fn count(channel: &Channel, prefix: &'static str, end: &'static str) -> i6
     KvClient::new(channel.clone()).range(request).await.expect("a count").into_inner().count
 }
 
-/// Long enough to see that something does not happen.
-async fn a_while() {
+/// Sleeps long enough to check that something does not happen.
+async fn pause() {
     tokio::time::sleep(Duration::from_millis(300)).await;
 }
 
 #[tokio::test]
 async fn a_lock_has_one_holder_at_a_time_in_the_order_of_asking() {
     let (_cluster, channel) = connected("lock").await;
-    let ask = |lease: i64| {
+    let acquire = |lease: i64| {
         let mut client = LockClient::new(channel.clone());
         tokio::spawn(async move {
             let request = LockRequest { name: "my".into(), lease };
@@ -57,33 +57,33 @@ async fn a_lock_has_one_holder_at_a_time_in_the_order_of_asking() {
     };
     let (a, b, c) =
         (lease(&channel, 60).await, lease(&channel, 60).await, lease(&channel, 60).await);
-    let first = ask(a).await.expect("no panic").expect("nobody holds it");
+    let first = acquire(a).await.expect("no panic").expect("nobody holds it");
     assert_eq!(first, format!("my/{a:x}"));
-    assert_eq!(ask(a).await.expect("no panic").expect("it is held with this lease"), first);
-    let second = ask(b);
+    assert_eq!(acquire(a).await.expect("no panic").expect("it is held with this lease"), first);
+    let second = acquire(b);
     while count(&channel, "my/", "my0").await < 2 {
         tokio::task::yield_now().await;
     }
-    let third = ask(c);
+    let third = acquire(c);
     while count(&channel, "my/", "my0").await < 3 {
         tokio::task::yield_now().await;
     }
-    a_while().await;
+    pause().await;
     assert!(!second.is_finished() && !third.is_finished());
-    // Who gives up waiting leaves no key behind.
+    // A client that stops waiting leaves no key behind.
     third.abort();
-    let mut looks = 0;
+    let mut attempts = 0;
     while count(&channel, "my/", "my0").await > 2 {
-        looks += 1;
-        assert!(looks < 1_000, "the key of a client that went away stays");
+        attempts += 1;
+        assert!(attempts < 1_000, "the key of a client that went away stays");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let mut client = LockClient::new(channel.clone());
     client.unlock(UnlockRequest { key: first }).await.expect("unlocked");
     assert_eq!(second.await.expect("no panic").expect("its turn"), format!("my/{b:x}"));
-    // A holder whose lease ends holds nothing any more.
-    let last = ask(a);
-    a_while().await;
+    // The lock is released when its holder's lease is revoked.
+    let last = acquire(a);
+    pause().await;
     assert!(!last.is_finished());
     revoke(&channel, b).await;
     last.await.expect("no panic").expect("its turn");
@@ -99,8 +99,8 @@ async fn an_election_has_one_leader_whom_everybody_can_follow() {
     refused(client().leader(name()).await, Code::Unknown, "election: no leader");
     let mut observed = client().observe(name()).await.expect("a stream").into_inner();
     let mut next = async || {
-        let told = tokio::time::timeout(Duration::from_secs(10), observed.message()).await;
-        let kv = told.expect("in time").expect("no error").expect("no end").kv.expect("a value");
+        let response = tokio::time::timeout(Duration::from_secs(10), observed.message()).await;
+        let kv = response.expect("in time").expect("no error").expect("no end").kv.expect("a value");
         String::from_utf8(kv.value.to_vec()).expect("text")
     };
     let campaign = |lease: i64, value: &'static str| {
@@ -121,7 +121,7 @@ async fn an_election_has_one_leader_whom_everybody_can_follow() {
     };
     client().proclaim(proclaim(&first, "one and a half")).await.expect("it leads");
     assert_eq!(next().await, "one and a half");
-    a_while().await;
+    pause().await;
     assert!(!second.is_finished());
     client().resign(epb::ResignRequest { leader: Some(first.clone()) }).await.expect("it led");
     let second = second.await.expect("no panic").expect("its turn");
@@ -150,7 +150,7 @@ async fn a_streamed_range_adds_up_to_the_plain_one() {
         };
         kv.put(put).await.expect("put");
     }
-    // Another target than the key sorts without an order too.
+    // A sort target other than the key sorts the result, even without a sort order.
     for (limit, count_only, keys_only, sort_target) in [
         (0, false, false, 0),
         (7, false, false, 0),
@@ -170,17 +170,17 @@ async fn a_streamed_range_adds_up_to_the_plain_one() {
             ..Default::default()
         };
         let plain = kv.range(request.clone()).await.expect("a range").into_inner();
-        let mut pieces = kv.range_stream(request).await.expect("a stream").into_inner();
+        let mut chunks = kv.range_stream(request).await.expect("a stream").into_inner();
         let mut sum = pb::RangeResponse::default();
         let mut number = 0;
-        while let Some(piece) = pieces.message().await.expect("no error") {
-            let piece = piece.range_response.expect("a range");
+        while let Some(chunk) = chunks.message().await.expect("no error") {
+            let chunk = chunk.range_response.expect("a range");
             assert!(sum.header.is_none(), "only the last piece has a header");
             number += 1;
-            sum.kvs.extend(piece.kvs);
-            (sum.header, sum.more, sum.count) = (piece.header, piece.more, piece.count);
+            sum.kvs.extend(chunk.kvs);
+            (sum.header, sum.more, sum.count) = (chunk.header, chunk.more, chunk.count);
             if number == 2 && limit == 0 {
-                // What is written meanwhile is not seen.
+                // The stream does not see writes made while it is being read.
                 let put = pb::PutRequest { key: "k/zzz".into(), ..Default::default() };
                 KvClient::new(channel.clone()).put(put).await.expect("put");
                 let delete = pb::DeleteRangeRequest { key: "k/zzz".into(), ..Default::default() };

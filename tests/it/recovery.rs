@@ -1,5 +1,5 @@
-//! The commands of docs/recovery and docs/migration.md, run as they stand: the example cluster's, then
-//! the page's.
+//! Runs the commands of docs/recovery and docs/migration.md as written. Each recovery page runs
+//! after the commands that start the example cluster.
 
 mod snapshots;
 
@@ -43,7 +43,8 @@ fn bad_deploy() {
     works("recovery/bad-deploy.md", "127.3.5");
 }
 
-/// What a watch does not tell, and what must not be taken for what it is not.
+/// A continuous backup includes leases and users, which a watch does not report. A restore refuses
+/// a backup that is ambiguous, incomplete or damaged.
 #[requires(etcdctl)]
 #[test]
 fn continuous_backups_are_whole_or_refused() {
@@ -104,7 +105,7 @@ fn continuous_backups_are_whole_or_refused() {
 fn moving_in_and_out() {
     let etcd = etcd_server();
     let beside = etcd.parent().expect("a directory");
-    // A restore onto etcd's directory is refused, and leaves it to etcd.
+    // A restore onto etcd's data directory is refused, and leaves etcd's files in place.
     let onto = "if quorateutl snapshot restore out.db --data-dir old >refusal 2>&1; then exit 1; fi
         grep 'not empty' refusal; test -e old/member/snap/db; test ! -e old/member-etcd";
     runs("migration", &(commands("migration.md") + onto), "127.3.6", &[beside]);

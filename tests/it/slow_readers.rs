@@ -9,7 +9,8 @@ use tonic::transport::Endpoint;
 
 const KEYS: usize = 400;
 
-/// A stream that has reached the server's long reads, with a window too small for the rest.
+/// Opens a range stream and reads until the server treats it as a long read. The flow-control
+/// window is too small for the rest. Also returns the number of keys read.
 async fn stalled_stream(server: &Server) -> (Streaming<pb::RangeStreamResponse>, usize) {
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).expect("a URL");
     let channel = endpoint.initial_stream_window_size(16 << 10).connect_lazy();
@@ -31,9 +32,10 @@ fn stalled_range_streams_make_room_for_others_and_continue() {
             server.put(put(&format!("k{n:03}"), &value)).await.expect("a put");
         }
         let mut streams = Vec::new();
-        // The last ones get their places only when the server takes them from stalled ones.
-        let places = if server.is_default { LONG_READS_MAX } else { LONG_READS_MAX / 4 };
-        for _ in 0..places + 2 {
+        // The last two streams get a long-read slot only if the server reclaims one from a stalled
+        // stream.
+        let slots = if server.is_default { LONG_READS_MAX } else { LONG_READS_MAX / 4 };
+        for _ in 0..slots + 2 {
             streams.push(stalled_stream(&server).await);
         }
         server.set(&format!("k{}", KEYS - 1), "newer").await;

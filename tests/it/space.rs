@@ -1,5 +1,5 @@
-//! Nothing locks up for want of room: a quota that is met, a store that has been emptied, a disk that
-//! is full. Each ends by the commands that every runbook names, or by itself.
+//! Tests that running out of space never leaves a member stuck. An exceeded quota, an oversized
+//! store file and a full disk are each resolved by the usual runbook commands, or automatically.
 
 mod full_disk;
 
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 const EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// What the member says of its size: the file, and what of it is in use.
+/// Returns the store's file size and the bytes in use, as reported by Status.
 async fn sizes(client: &Client) -> (i64, i64) {
     let status = client.status().await.expect("a status");
     (status.db_size, status.db_size_in_use)
@@ -27,7 +27,8 @@ async fn until<F: Future<Output = bool>>(what: &str, mut done: impl FnMut() -> F
     }
 }
 
-/// Puts values of `bytes` under keys of their own until that is refused for want of room.
+/// Puts values of `bytes` bytes under new keys until a put fails with NOSPACE. Returns the number
+/// of successful puts.
 async fn fill(client: &Client, bytes: usize, most: usize) -> usize {
     let value = "x".repeat(bytes);
     for n in 0..most {
@@ -36,7 +37,7 @@ async fn fill(client: &Client, bytes: usize, most: usize) -> usize {
             return n;
         }
     }
-    panic!("{most} values of {bytes} bytes have found room");
+    panic!("{most} values of {bytes} bytes were all accepted");
 }
 
 fn newest_revision(ctl: &Etcdctl) -> String {
@@ -79,7 +80,7 @@ fn a_quota_that_was_met_is_left_by_the_runbooks_commands() {
 
 #[tokio::test]
 async fn changes_that_no_checkpoint_has_written_count_as_well() {
-    // 13 pages, as in etcd's own test of the alarm.
+    // The quota is 13 pages, as in etcd's own test of the alarm.
     let cluster = Cluster::start("tiny-quota", 1, &["--quota-backend-bytes=53248"]);
     let client = Client::new(&cluster.endpoints());
     let value = "x".repeat(4096);
@@ -101,7 +102,7 @@ async fn sizes_are_true_at_once_and_come_down_again() {
     let raw = filled as i64 * 200_000;
     assert!(in_use >= raw && in_use <= 25_165_824, "{in_use} in use for {raw}");
     assert!(size >= in_use, "{size} with {in_use} in use");
-    // Nine tenths go; nobody asks for a defragmentation, and nobody disarms.
+    // Delete nine tenths of the keys. The alarm must clear without a defragmentation or a disarm.
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     ctl.ok(&["del", "fill/00010", "fill/99999"]);
     ctl.ok(&["compact", "--physical", &newest_revision(&ctl)]);
@@ -119,7 +120,7 @@ async fn sizes_are_true_at_once_and_come_down_again() {
 #[requires(etcdctl)]
 #[tokio::test]
 async fn a_defragmentation_stops_nobody_and_runs_alone() {
-    // With a small cache all of it is written.
+    // The small cache forces all data to be written to the file.
     let cluster = Cluster::start("defrag-load", 1, &["--cache-bytes=8388608"]);
     let client = Client::new(&cluster.endpoints());
     let value = "x".repeat(100_000);
@@ -145,7 +146,7 @@ async fn a_defragmentation_stops_nobody_and_runs_alone() {
         let output = run.join().expect("no panic");
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         good += usize::from(output.status.success());
-        // Either they met, or one came after the other.
+        // A defragmentation may fail only because it overlapped with the other one.
         assert!(output.status.success() || text.contains("already being defragmented"), "{text}");
     }
     assert!(good >= 1);
@@ -153,11 +154,11 @@ async fn a_defragmentation_stops_nobody_and_runs_alone() {
     assert!(after < before / 4, "{after} of {before}, {in_use} in use");
 }
 
-/// A small file system of its own, as long as it lives.
+/// A small mounted file system, which is unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// The test needs `#[requires(mount)]`.
+    /// Mounts a tmpfs of this size below `dir`. The test needs `#[requires(mount)]`.
     fn new(dir: &Path, megabytes: u32) -> SmallDisk {
         SmallDisk::mount(dir, &["-t", "tmpfs", "-o", &format!("size={megabytes}m")])
     }
@@ -192,7 +193,7 @@ async fn a_file_system_without_a_size_is_not_full() {
     member.set_flag("--data-dir", &disk.0.join("data").display().to_string());
     for _ in 0..2 {
         member.start();
-        member.serves();
+        member.wait_until_serving();
         let client = Client::new(&member.client());
         client.put("k", &"v".repeat(1_000_000)).await.expect("the put is accepted");
         assert_eq!(client.status().await.expect("a status").errors, [""; 0]);
@@ -209,14 +210,14 @@ async fn a_full_disk_still_takes_what_makes_room() {
     let initial = format!("m1=http://127.0.0.1:{}", ports.1);
     let mut member = Member::new(&disk.0, "m1", ports, &initial, "new", &[]);
     member.start();
-    member.serves();
+    member.wait_until_serving();
     let client = Client::new(&member.client());
     let filled = fill(&client, 1_000_000, 320).await;
     assert!(filled > 20, "{filled} MB into a disk of 320");
     let ctl = Etcdctl { endpoints: member.client() };
     assert!(ctl.ok(&["alarm", "list"]).contains("alarm:NOSPACE"));
     ctl.ok(&["del", "fill/00010", "fill/99999"]);
-    // It starts again, and knows why it was full.
+    // The member restarts on the full disk, and can still free space afterwards.
     member.kill();
     member.start();
     until("it is back", || async { client.status().await.is_ok() }).await;

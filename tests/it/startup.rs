@@ -1,7 +1,7 @@
 //! Starts of real processes on restored, incomplete and foreign directories. The decision table
 //! itself is tested on disks in memory, in `src/startup/tests`.
 
-use crate::harness::{Cluster, Member, PATIENCE, Ran, etcd_server, free_port};
+use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran, etcd_server, free_port};
 use crate::keyspaces::{ctl, ok, tool};
 use crate::membership::leader;
 use crate::notebook::linked;
@@ -36,7 +36,7 @@ fn restore(tool: &Path, member: &Member, file: &Path, extra: &[&str]) {
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 
-/// One snapshot for each value of the key `k`.
+/// Returns one snapshot file for each value of the key `k`.
 fn snapshots<const N: usize>(dir: &Path, values: [&str; N]) -> [PathBuf; N] {
     values.map(|value| {
         let source = Cluster::start("source", 1, &[]);
@@ -57,13 +57,13 @@ fn image(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     image
 }
 
-/// The server and `utl verify` both refuse with `cause`, and change nothing.
+/// Asserts that the server and `utl verify` both fail with `cause`, and change no files.
 #[track_caller]
 fn refused(member: &mut Member, cause: &str) {
     let before = image(&member.data_dir);
     let _ = std::fs::remove_file(&member.log);
     member.start();
-    assert!(!member.wait_end(PATIENCE).success());
+    assert!(!member.wait_for_exit(WAIT_TIMEOUT).success());
     assert!(member.log_text().contains(cause), "{}", member.log_text());
     let mut args = vec!["verify", text(&member.data_dir)];
     args.extend(member.args.iter().map(String::as_str).filter(|arg| arg.starts_with("--wal-dir=")));
@@ -72,9 +72,9 @@ fn refused(member: &mut Member, cause: &str) {
 }
 
 #[track_caller]
-fn serves(member: &mut Member, value: &str) {
+fn starts_with_value(member: &mut Member, value: &str) {
     member.start();
-    member.serves();
+    member.wait_until_serving();
     assert_eq!(ok(member, &["get", "k", "--print-value-only"]), format!("{value}\n"));
 }
 
@@ -89,7 +89,7 @@ fn a_wal_dir_that_differs_from_the_restore_or_the_last_start_is_refused() {
     assert!(!wal.exists());
 
     std::fs::rename(member.data_dir.join("member/wal"), &wal).expect("moved");
-    serves(member, "restored");
+    starts_with_value(member, "restored");
     member.kill();
     member.args.pop();
     refused(member, &format!("start with --wal-dir={}", text(&wal)));
@@ -108,14 +108,14 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     refused(member, "there is no WAL in");
     std::fs::rename(&aside, &wal).expect("moved");
 
-    serves(member, "first");
+    starts_with_value(member, "first");
     ok(member, &["put", "k", "second"]);
     member.terminate();
     let mut current = std::fs::read(&segment).expect("a segment");
     std::fs::write(&segment, old).expect("written");
     refused(member, "the WAL has lost entries");
 
-    // What a power failure leaves of a write whose first sector was lost.
+    // Simulate a write whose first sector was lost in a power failure.
     let used = current.iter().rposition(|byte| *byte != 0).expect("a batch");
     current[used + 512..used + 1024].fill(0xab);
     std::fs::write(&segment, current).expect("written");
@@ -128,9 +128,9 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     let db = member.data_dir.join("member/snap/db");
     let status = tool("quorateutl", &["snapshot", "status", text(&db)]);
     assert!(status.stderr.contains("skipped an invalid tail of the WAL"), "{status:?}");
-    serves(member, "second");
+    starts_with_value(member, "second");
     let (bytes, offset) = (format!("\"bytes\":{}", words[0]), format!("\"offset\":{}", words[4]));
-    member.says(&["discarding an invalid tail", text(&segment), &bytes, &offset]);
+    member.wait_for_log(&["discarding an invalid tail", text(&segment), &bytes, &offset]);
     member.terminate();
     assert!(verify(member).stdout.ends_with("\nno damage found\n"));
 }
@@ -148,7 +148,7 @@ fn a_restore_and_a_start_without_data_dir_agree() {
         member.args.drain(at..at + 2);
         restore(&tool, member, &file, &[]);
         for _ in 0..2 {
-            serves(member, "restored");
+            starts_with_value(member, "restored");
             member.terminate();
         }
     }
@@ -162,18 +162,18 @@ fn takeover_waits_for_etcd_to_stop_and_can_be_repeated_with_a_wal_dir() {
     let (dir, member) = (cluster.dir.path(), &mut cluster.members[0]);
     let ours = std::mem::replace(&mut member.binary, etcd.clone());
     member.start();
-    member.serves();
+    member.wait_until_serving();
     ok(member, &["put", "k", "of etcd"]);
     let ports = (free_port(), free_port());
     let mut second = Member::new(dir, "second", ports, &member.initial(), "new", &[]);
     second.set_flag("--data-dir", text(&member.data_dir));
     second.start();
-    assert!(!second.wait_end(PATIENCE).success());
-    second.says(&["is in use by another process"]);
+    assert!(!second.wait_for_exit(WAIT_TIMEOUT).success());
+    second.wait_for_log(&["is in use by another process"]);
     assert_eq!(std::fs::read_dir(&member.data_dir).expect("etcd's").count(), 1);
     member.terminate();
     member.binary = ours;
-    serves(member, "of etcd");
+    starts_with_value(member, "of etcd");
     member.kill();
 
     let wal_flag = format!("--wal-dir={}", text(&dir.join("wal")));
@@ -186,7 +186,7 @@ fn takeover_waits_for_etcd_to_stop_and_can_be_repeated_with_a_wal_dir() {
     member.add_flag(&wal_flag);
     assert_eq!(tool("quorateutl", &["verify", text(&member.data_dir), &wal_flag]).code, 0);
     for _ in 0..2 {
-        serves(member, "restored");
+        starts_with_value(member, "restored");
         member.kill();
     }
     assert!(member.data_dir.join("member-etcd.2/snap/db").exists());
@@ -196,7 +196,7 @@ fn takeover_waits_for_etcd_to_stop_and_can_be_repeated_with_a_wal_dir() {
 #[test]
 fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_others() {
     let mut cluster = Cluster::prepare("initial-state", 3, &[]);
-    // The same revision and size: only the contents differ.
+    // The two snapshots have the same revision and size, and differ only in content.
     let [right, wrong] = snapshots(cluster.dir.path(), ["right", "wrong"]);
     let ours = linked("etcdutl");
     let theirs = etcd_server().with_file_name("etcdutl");
@@ -204,18 +204,18 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
     restore(&ours, first, &right, &[]);
     restore(&theirs, second, &right, &[]);
     first.start();
-    serves(second, "right");
-    // The fingerprint outlives the initial state.
+    starts_with_value(second, "right");
+    // The initial state's fingerprint must survive later writes and a restart.
     ok(second, &["put", "later", "v"]);
     first.terminate();
-    serves(first, "right");
+    starts_with_value(first, "right");
 
     let bumped: &[&str] = &["--bump-revision=10", "--mark-compacted"];
     for source in [Some((&wrong, &[][..])), Some((&right, bumped)), None] {
         source.inspect(|(file, extra)| restore(&ours, odd, file, extra));
         odd.start();
-        odd.says(&["initial state mismatch", "restore every member from the same file"]);
-        first.says(&["initial state mismatch"]);
+        odd.wait_for_log(&["initial state mismatch", "restore every member from the same file"]);
+        first.wait_for_log(&["initial state mismatch"]);
         for member in [&*first, &*odd] {
             let diagnosis = ctl(member, &["diagnose", "--command-timeout=2s"]).stdout;
             assert!(diagnosis.contains("* initial state mismatch: "), "{diagnosis}");
@@ -228,7 +228,7 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
         std::fs::remove_file(&odd.log).expect("removed");
     }
     restore(&ours, odd, &right, &[]);
-    serves(odd, "right");
+    starts_with_value(odd, "right");
     assert_eq!(ok(odd, &["alarm", "list"]), "");
     assert!(!ctl(odd, &["diagnose"]).stdout.contains("mismatch"));
 }
@@ -245,7 +245,7 @@ fn force_new_cluster_logs_each_keyspace_that_it_drops() {
     survivor.terminate();
     survivor.add_flag("--force-new-cluster");
     survivor.start();
-    survivor.serves();
+    survivor.wait_until_serving();
     let (log, listed) = (survivor.log_text(), ok(survivor, &["keyspace", "list"]));
     let dropped: Vec<&str> = log.lines().filter(|it| it.contains("drops a keyspace")).collect();
     assert!(
@@ -263,7 +263,7 @@ fn force_new_cluster_removes_a_member_that_only_the_wal_knows() {
     ok(member, &["member", "add", "m2", &format!("--peer-urls=http://127.0.0.1:{}", free_port())]);
     member.kill();
     member.add_flag("--force-new-cluster");
-    serves(member, "v");
+    starts_with_value(member, "v");
     assert_eq!(ok(member, &["member", "list"]).lines().count(), 1);
 }
 
@@ -276,12 +276,12 @@ fn force_new_cluster_on_a_removed_member_is_refused_and_changes_nothing() {
     let (list, name) = (ok(member, &["member", "list"]), format!(", {},", member.name));
     let id = list.lines().find(|line| line.contains(&name)).and_then(|it| it.split(',').next());
     ok(member, &["member", "remove", id.expect("the leader is listed")]);
-    cluster.members[removed].wait_end(PATIENCE);
+    cluster.members[removed].wait_for_exit(WAIT_TIMEOUT);
     cluster.members[1 - removed].kill();
     let member = &mut cluster.members[removed];
     let before = image(&member.data_dir);
     member.add_flag("--force-new-cluster");
     member.start();
-    assert!(!member.wait_end(PATIENCE).success());
+    assert!(!member.wait_for_exit(WAIT_TIMEOUT).success());
     assert!(image(&member.data_dir) == before, "the files were changed: {}", member.log_text());
 }

@@ -1,4 +1,4 @@
-//! Replays the fuzzing corpus of `store_open`, and writes the part of it that is made by hand.
+//! Replays the fuzzing corpus of `store_open`, and generates its seed inputs.
 
 use bytes::Bytes;
 use quorate::btree::{Store, StoreIdentity, StoreOptions, Tree, TreeKind, fuzz_input, fuzz_open};
@@ -14,7 +14,8 @@ fn corpus() -> PathBuf {
     crate::harness::repository().join("fuzz/corpus/store_open")
 }
 
-/// The file of a store after these rounds of changes, a checkpoint after each.
+/// Returns the contents of a store file after `rounds` calls of `change`, each followed by a
+/// checkpoint.
 fn file(rounds: u8, change: impl Fn(u8, &Store, &mut Vec<Tree>)) -> Vec<u8> {
     let (disk, path) = (MemDisk::new(1), Path::new("/db"));
     let identity =
@@ -40,7 +41,7 @@ fn put(tree: &mut Tree, n: u32, bytes: usize) {
         .expect("healthy");
 }
 
-/// The names of the inputs made here, each with whether it is a store without a fault.
+/// Returns each seed input's name, whether it is an undamaged store, and its bytes.
 fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
     let empty = file(0, |_, _, _| {});
     let leaf = file(1, |_, store, trees| {
@@ -137,8 +138,8 @@ fn a_store_of_an_earlier_format_is_whole() {
     }
 }
 
-/// Bytes of every input changed a little, checksums made right: a poor fuzzer, but in every test
-/// run.
+/// Mutates single bytes of every seed input, with checksums recomputed. This is a weak fuzzer, but
+/// it is part of every test run.
 #[test]
 fn neighbours_of_the_corpus_are_opened_or_refused() {
     let (mut clean, mut tried) = (0, 0);

@@ -1,6 +1,6 @@
-//! From etcd to Quorate and back while clients are at it. Writers pause for the switch, as API servers
-//! are stopped for it; watchers do not even know. No write may be lost, no revision may come twice, and
-//! no watcher may miss an event.
+//! Migrates from etcd to Quorate and back under load. Writers pause for each switch, just as API
+//! servers are stopped for it, while watchers keep running. No write may be lost, no revision may
+//! be reused, and no watcher may miss an event.
 
 use crate::harness::{
     Member, TempDir, channel, etcd_server, free_port, is_quorate, runtime, server_binary, tools,
@@ -20,46 +20,47 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 const WRITERS: usize = 4;
 const LOAD: Duration = Duration::from_millis(700);
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What clients have been told, and what they want.
+/// State shared between the test and its clients: control flags, and what the clients have
+/// observed.
 #[derive(Default)]
-struct World {
+struct Shared {
     is_paused: AtomicBool,
-    is_over: AtomicBool,
-    /// Puts under way.
+    is_done: AtomicBool,
+    /// Number of puts in flight.
     busy: AtomicUsize,
-    /// By writer, each acknowledged number with its revision.
+    /// Each writer's acknowledged sequence numbers, with their revisions.
     acked: Mutex<BTreeMap<usize, Vec<(u64, i64)>>>,
-    /// As the watcher saw them: revision, key, value.
+    /// The events that the watcher received, as revision, key and value.
     seen: Mutex<Vec<(i64, String, String)>>,
 }
 
-async fn write(world: Arc<World>, address: String, writer: usize) {
+async fn write(shared: Arc<Shared>, address: String, writer: usize) {
     let mut kv = KvClient::new(channel(&address));
     let mut number = 0;
-    while !world.is_over.load(SeqCst) {
-        world.busy.fetch_add(1, SeqCst);
-        if !world.is_paused.load(SeqCst) {
+    while !shared.is_done.load(SeqCst) {
+        shared.busy.fetch_add(1, SeqCst);
+        if !shared.is_paused.load(SeqCst) {
             let key = format!("writer-{writer}").into();
             let value = number.to_string().into();
             let put = pb::PutRequest { key, value, ..Default::default() };
-            // What has failed may have happened: it is said again.
+            // A failed put may still have been applied. It is retried with the same value.
             if let Ok(done) = kv.put(put).await {
                 let revision = done.into_inner().header.expect("a header").revision;
-                let mut acked = world.acked.lock().expect("no panic");
+                let mut acked = shared.acked.lock().expect("no panic");
                 acked.entry(writer).or_default().push((number, revision));
                 number += 1;
             }
         }
-        world.busy.fetch_sub(1, SeqCst);
+        shared.busy.fetch_sub(1, SeqCst);
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-async fn watch(world: Arc<World>, address: String) {
+async fn watch(shared: Arc<Shared>, address: String) {
     let mut next = 1;
-    while !world.is_over.load(SeqCst) {
+    while !shared.is_done.load(SeqCst) {
         let create = pb::WatchCreateRequest {
             key: "writer-".into(),
             range_end: "writer.".into(),
@@ -67,21 +68,21 @@ async fn watch(world: Arc<World>, address: String) {
             ..Default::default()
         };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-        let (ask, asked) = tokio::sync::mpsc::unbounded_channel();
-        let _ = ask.send(pb::WatchRequest { request_union });
-        let asked = UnboundedReceiverStream::new(asked);
-        if let Ok(stream) = WatchClient::new(channel(&address)).watch(asked).await {
+        let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
+        let _ = sender.send(pb::WatchRequest { request_union });
+        let requests = UnboundedReceiverStream::new(requests);
+        if let Ok(stream) = WatchClient::new(channel(&address)).watch(requests).await {
             let mut stream = stream.into_inner();
-            while let Ok(Ok(Some(told))) =
+            while let Ok(Ok(Some(response))) =
                 tokio::time::timeout(Duration::from_secs(1), stream.message()).await
             {
-                assert!(!told.canceled, "{told:?}");
+                assert!(!response.canceled, "{response:?}");
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-                for event in told.events {
+                for event in response.events {
                     let kv = event.kv.expect("a pair");
                     next = kv.mod_revision + 1;
                     let event = (kv.mod_revision, text(&kv.key), text(&kv.value));
-                    world.seen.lock().expect("no panic").push(event);
+                    shared.seen.lock().expect("no panic").push(event);
                 }
             }
         }
@@ -107,10 +108,10 @@ fn nobody_loses_anything_by_a_switch() {
     let ports = (free_port(), free_port());
     let mut server = Member::new(dir.path(), "default", ports, "", "new", &[]);
     server.set_flag("--initial-cluster", &server.initial());
-    // What a restore takes for granted.
+    // Use the token that `snapshot restore` defaults to.
     server.set_flag("--initial-cluster-token", "etcd-cluster");
     let address = server.client();
-    let who = [
+    let identity = [
         format!("--initial-cluster={}", server.initial()),
         format!("--initial-advertise-peer-urls={}", server.peer_url()),
     ];
@@ -122,19 +123,19 @@ fn nobody_loses_anything_by_a_switch() {
         server.binary = binary.to_path_buf();
         server.set_flag("--data-dir", &at(data));
         server.start();
-        server.serves();
+        server.wait_until_serving();
     };
     start(&mut server, &etcd, "first");
-    let world = Arc::new(World::default());
+    let shared = Arc::new(Shared::default());
     let clients = std::thread::spawn({
-        let (world, address) = (world.clone(), address.clone());
+        let (shared, address) = (shared.clone(), address.clone());
         move || {
             runtime().block_on(async {
                 let mut clients = JoinSet::new();
                 for writer in 0..WRITERS {
-                    clients.spawn(write(world.clone(), address.clone(), writer));
+                    clients.spawn(write(shared.clone(), address.clone(), writer));
                 }
-                clients.spawn(watch(world, address));
+                clients.spawn(watch(shared, address));
                 while let Some(done) = clients.join_next().await {
                     done.expect("no panic");
                 }
@@ -142,18 +143,18 @@ fn nobody_loses_anything_by_a_switch() {
         }
     });
     let pause = || {
-        world.is_paused.store(true, SeqCst);
-        while world.busy.load(SeqCst) > 0 {
+        shared.is_paused.store(true, SeqCst);
+        while shared.busy.load(SeqCst) > 0 {
             std::thread::sleep(Duration::from_micros(200));
         }
         Instant::now()
     };
-    let go_on = |since: Instant| {
-        world.is_paused.store(false, SeqCst);
+    let resume = |since: Instant| {
+        shared.is_paused.store(false, SeqCst);
         since.elapsed()
     };
 
-    // In: the backup has most of it before anybody pauses.
+    // Migrate to Quorate. The first backup run copies most of the data before the writers pause.
     std::thread::sleep(LOAD);
     run(&utl, &backup);
     std::thread::sleep(LOAD);
@@ -161,36 +162,36 @@ fn nobody_loses_anything_by_a_switch() {
     run(&utl, &backup);
     server.terminate();
     let to = format!("--data-dir={}", at("second"));
-    run(&utl, &["snapshot", "restore", &at("backup"), &to, &who[0], &who[1]]);
+    run(&utl, &["snapshot", "restore", &at("backup"), &to, &identity[0], &identity[1]]);
     start(&mut server, &server_binary(), "second");
-    let into = go_on(since);
+    let into = resume(since);
 
-    // And out.
+    // Migrate back to etcd.
     std::thread::sleep(LOAD);
     let since = pause();
     let endpoint = format!("--endpoints={address}");
     run(&ctl, &[&endpoint, "snapshot", "save", &at("out.db")]);
     server.terminate();
     let to = format!("--data-dir={}", at("third"));
-    run("etcdctl", &["snapshot", "restore", &at("out.db"), &to, &who[0], &who[1]]);
+    run("etcdctl", &["snapshot", "restore", &at("out.db"), &to, &identity[0], &identity[1]]);
     start(&mut server, &etcd, "third");
-    let out = go_on(since);
+    let out = resume(since);
     std::thread::sleep(LOAD);
     pause();
 
-    // Everything that was acknowledged was seen, in order, once, at the revision that was told.
-    let acked = std::mem::take(&mut *world.acked.lock().expect("no panic"));
+    // The watcher must see every acknowledged write once, in order, at its acknowledged revision.
+    let acked = std::mem::take(&mut *shared.acked.lock().expect("no panic"));
     let newest = acked.values().filter_map(|acks| acks.last()).map(|ack| ack.1).max();
     let newest = newest.expect("somebody has written");
     let begun = Instant::now();
-    while world.seen.lock().expect("no panic").last().is_none_or(|event| event.0 < newest) {
-        assert!(begun.elapsed() < PATIENCE, "the watcher stays behind {newest}");
+    while shared.seen.lock().expect("no panic").last().is_none_or(|event| event.0 < newest) {
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "the watcher stays behind {newest}");
         std::thread::sleep(Duration::from_millis(20));
     }
-    world.is_over.store(true, SeqCst);
+    shared.is_done.store(true, SeqCst);
     clients.join().expect("no panic");
     drop(server);
-    let seen = world.seen.lock().expect("no panic");
+    let seen = shared.seen.lock().expect("no panic");
     assert!(seen.is_sorted_by(|a, b| a.0 < b.0), "each revision once, in order");
     for (writer, acks) in &acked {
         assert!(acks.len() > 50, "writer {writer} got nowhere: {}", acks.len());

@@ -1,11 +1,11 @@
-//! Certificates: who gets in at the clients' and the peers' ports, what the log says of everybody
-//! else, and clusters that go on while certificates change.
+//! Tests TLS: which certificates the client and peer ports accept, how rejections are logged, and
+//! that a cluster keeps running while its certificates change.
 
 mod forms;
 mod peer_names;
 mod pki;
 
-use crate::certificates::{Authority, Pair, Subject, connect, get, put, request};
+use crate::certificates::{CertificateAuthority, Pair, Subject, connect, get, put, request};
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get};
 use crate::web::Web;
 use std::io::{Read as _, Write as _};
@@ -15,13 +15,14 @@ fn flag(name: &str, path: &std::path::Path) -> [String; 2] {
     [format!("--{name}"), path.display().to_string()]
 }
 
-/// A member with certificates on all ports, and one plain port for `wait_serving`.
+/// A member with TLS on a client port and its peer port, and one plaintext client port for
+/// `wait_serving`.
 struct Secured {
     member: Member,
-    /// `host:port` of the clients' and the peers' ports with certificates.
+    /// `host:port` of the TLS client port. `peers` is that of the peer port.
     clients: String,
     peers: String,
-    authority: Authority,
+    authority: CertificateAuthority,
     server: Pair,
     dir: TempDir,
 }
@@ -29,7 +30,7 @@ struct Secured {
 fn secured(name: &str) -> Secured {
     let Cluster { mut members, dir } = Cluster::prepare(name, 1, &[]);
     let mut member = members.remove(0);
-    let authority = Authority::new(dir.path(), "house");
+    let authority = CertificateAuthority::new(dir.path(), "house");
     let server = authority.issue(&Subject::new("server", 1));
     let crl = dir.path().join("revoked.crl");
     std::fs::write(&crl, authority.revoke(&[6])).expect("written");
@@ -48,14 +49,14 @@ fn secured(name: &str) -> Secured {
     member.set_flag("--initial-cluster", &format!("m1=https://{peers}"));
     member.set_peer_url(&format!("https://{peers}"));
     member.start();
-    member.serves();
+    member.wait_until_serving();
     Secured { member, clients, peers, authority, server, dir }
 }
 
 #[test]
 fn who_gets_in_and_what_the_log_says_of_the_others() {
     let it = secured("tls-matrix");
-    let stranger = Authority::new(it.dir.path(), "elsewhere");
+    let other_ca = CertificateAuthority::new(it.dir.path(), "elsewhere");
     let issue =
         |serial, years, hosts| it.authority.issue(&Subject { name: "guest", hosts, serial, years });
     let own: &[&str] = &["127.0.0.1"];
@@ -63,7 +64,7 @@ fn who_gets_in_and_what_the_log_says_of_the_others() {
     let cases: [(&str, Option<Pair>, &[&str]); 5] = [
         (
             "another authority",
-            Some(stranger.issue(&Subject::new("guest", 3))),
+            Some(other_ca.issue(&Subject::new("guest", 3))),
             &["unknown authority", "CN=guest", "\"serial\":\"03\"", "CN=elsewhere"],
         ),
         (
@@ -87,16 +88,16 @@ fn who_gets_in_and_what_the_log_says_of_the_others() {
             assert!(answer.is_err(), "{case} at the {endpoint}: {answer:?}");
             let parts: Vec<&str> =
                 [&["rejected connection on", endpoint, "127.0.0.1:"], *parts].concat();
-            it.member.says(&parts);
+            it.member.wait_for_log(&parts);
         }
     }
-    // The addresses in a certificate count among members alone.
+    // The IP addresses in a caller's certificate are checked only on the peer port.
     let elsewhere = issue(7, (2020, 2120), &["10.1.2.3"]);
     let at = |port: &str| get(port, &it.authority.file, Some(&elsewhere), "/version");
     assert_eq!(at(&it.clients).map(|(status, _)| status), Ok(200));
     assert!(at(&it.peers).is_err());
     let parts = ["peer endpoint", "valid for 10.1.2.3, not 127.0.0.1", "\"serial\":\"07\""];
-    it.member.says(&parts);
+    it.member.wait_for_log(&parts);
 }
 
 #[test]
@@ -110,10 +111,10 @@ fn plain_callers_hear_what_is_wrong() {
         answer,
         "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
     );
-    it.member.says(&["client sent an HTTP request to an HTTPS server", "127.0.0.1:"]);
+    it.member.wait_for_log(&["client sent an HTTP request to an HTTPS server", "127.0.0.1:"]);
     let answer = get(&it.member.client(), &it.authority.file, None, "/version");
     assert!(answer.is_err(), "{answer:?}");
-    it.member.says(&["a TLS handshake on a port that does not serve TLS"]);
+    it.member.wait_for_log(&["a TLS handshake on a port that does not serve TLS"]);
 }
 
 #[test]
@@ -121,33 +122,33 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     let it = secured("tls-renewed");
     let guest = it.authority.issue(&Subject::new("guest", 2));
     let connect = || connect(&it.clients, &it.authority.file, Some(&guest)).expect("TCP");
-    let serial = |stream: &crate::certificates::Secure| {
+    let serial = |stream: &crate::certificates::TlsStream| {
         let chain = stream.conn.peer_certificates().expect("a certificate");
-        // The serial number is the last thing that differs: compare all of it.
+        // Compare the whole certificate, which includes the serial number.
         chain[0].to_vec()
     };
     let mut old = connect();
     assert_eq!(request(&mut old, "/version", false).expect("answered").0, 200);
 
-    // A new certificate without its key: what was there stays in force.
+    // While the new certificate has no matching key, the server keeps using the old pair.
     let (certificate, key) = it.authority.make(&Subject::new("server", 8));
     std::fs::write(&it.server.certificate, certificate).expect("written");
     let mut half = connect();
     assert_eq!(request(&mut half, "/version", false).expect("answered").0, 200);
     assert_eq!(serial(&half), serial(&old));
-    it.member.says(&["cannot load the changed certificate files", "does not match"]);
+    it.member.wait_for_log(&["cannot load the changed certificate files", "does not match"]);
 
     std::fs::write(&it.server.key, key).expect("written");
     let mut new = connect();
     assert_eq!(request(&mut new, "/version", false).expect("answered").0, 200);
     assert_ne!(serial(&new), serial(&old));
-    // Nobody was sent away for it.
+    // Existing connections survive the change.
     assert_eq!(request(&mut old, "/version", false).expect("still there").0, 200);
 
-    // Who is revoked from now on does not come in again.
+    // A newly revoked certificate is refused at its next handshake.
     std::fs::write(it.dir.path().join("revoked.crl"), it.authority.revoke(&[2])).expect("written");
     assert!(request(&mut connect(), "/version", true).is_err());
-    it.member.says(&["revoked", "CN=guest"]);
+    it.member.wait_for_log(&["revoked", "CN=guest"]);
 }
 
 #[tokio::test]
@@ -174,12 +175,12 @@ async fn a_certificate_names_its_user_to_grpc_alone() {
     assert_eq!(&answer, b"HTTP/1.1 400");
 }
 
-/// Members that know each other by certificates alone.
+/// The members authenticate each other with peer certificates.
 #[test]
 fn a_cluster_goes_on_while_its_certificates_are_renewed() {
     let flags = ["--peer-client-cert-auth", "--peer-cert-allowed-cn=m1,m2,m3"];
     let mut cluster = Cluster::prepare("tls-cluster", 3, &flags);
-    let authority = Authority::new(cluster.dir.path(), "house");
+    let authority = CertificateAuthority::new(cluster.dir.path(), "house");
     let pairs: Vec<Pair> =
         (1..=3).map(|n| authority.issue(&Subject::new(&format!("m{n}"), n))).collect();
     let initial: Vec<String> = cluster.members.iter().map(Member::initial).collect();
@@ -197,7 +198,7 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
         Web::new(&member.client()).ok("/v3/kv/put", &body);
     };
     for member in &cluster.members {
-        member.serves();
+        member.wait_until_serving();
         write(member, "YQ==");
     }
     for (at, pair) in pairs.iter().enumerate() {
@@ -205,13 +206,13 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
     }
     for at in 0..3 {
         cluster.members[at].kill();
-        cluster.members[(at + 1) % 3].serves();
+        cluster.members[(at + 1) % 3].wait_until_serving();
         cluster.members[at].start();
-        cluster.members[at].serves();
+        cluster.members[at].wait_until_serving();
         write(&cluster.members[at], "Yg==");
     }
-    // A member's name on a certificate of another house opens nothing.
-    let forged = Authority::new(cluster.dir.path(), "forged").issue(&Subject::new("m1", 9));
+    // A certificate with a member's name is refused if another CA issued it.
+    let forged = CertificateAuthority::new(cluster.dir.path(), "forged").issue(&Subject::new("m1", 9));
     let peers = format!("127.0.0.1:{}", cluster.members[0].peer_port);
     assert!(get(&peers, &authority.file, Some(&forged), "/members").is_err());
     let (status, text) =
@@ -219,7 +220,7 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
     assert_eq!((status, text.matches("peerURLs").count()), (200, 3), "{text}");
 }
 
-/// The peers' port answers HTTP as etcd's does, and calls an etcd member by its name.
+/// The peer port answers HTTP requests as etcd's does, and logs when the caller is an etcd member.
 #[test]
 fn strangers_at_the_peers_port_are_answered() {
     let cluster = Cluster::start("tls-strangers", 1, &[]);
@@ -232,11 +233,11 @@ fn strangers_at_the_peers_port_are_answered() {
     assert_eq!(http_get(&peers, "/v3/kv/range").expect("answered").0, 404);
     let raft = http_get(&peers, "/raft/stream/message/1").expect("answered");
     assert_eq!(raft, (412, "incompatible version\n".to_string()));
-    member.says(&["an etcd member tried to connect as a peer"]);
+    member.wait_for_log(&["an etcd member tried to connect as a peer"]);
     let mut socket = TcpStream::connect(&peers).expect("it listens");
     socket.write_all(b"\xff\xff\xff\xff neither").expect("sent");
     let mut nothing = Vec::new();
     let _ = socket.read_to_end(&mut nothing);
     assert!(nothing.is_empty());
-    member.says(&["neither the peer protocol nor HTTP"]);
+    member.wait_for_log(&["neither the peer protocol nor HTTP"]);
 }

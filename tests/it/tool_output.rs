@@ -1,6 +1,6 @@
 //! The tools' output on a terminal, in a pipe and as JSON, and the old names of renamed options.
 
-use crate::harness::{Cluster, Member, PATIENCE, tools};
+use crate::harness::{Cluster, Member, WAIT_TIMEOUT, tools};
 use crate::keyspaces::{ctl, ok, tool};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -36,7 +36,7 @@ fn eventually<T: std::fmt::Debug>(read: impl Fn() -> T, is_accepted: impl Fn(&T)
         if is_accepted(&result) {
             return result;
         }
-        assert!(begun.elapsed() < PATIENCE, "{result:?}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{result:?}");
     }
 }
 
@@ -50,7 +50,7 @@ fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
     run(first, "keyspace limit shop --bytes-per-second=20MB");
     run(first, "--keyspace=shop put k v");
 
-    // Another member hosts it, and reports its figures.
+    // The keyspace is on another member, which has to report its key count.
     let list = eventually(|| on_terminal(first, "keyspace list"), |list| list[2][2] == "1");
     assert_eq!(list[0].join(","), "NAME,STATE,KEYS,REVISION,SIZE,QUOTA,REPLICAS,CLUSTER ID,LIMITS");
     assert_eq!([&list[1][5], &list[1][6], &list[1][8]], ["none", "all", "none"]);

@@ -37,7 +37,7 @@ fn a_new_or_restored_cluster_has_the_newest_version() {
     let cluster = Cluster::start("version-new", 3, &[]);
     let member = &cluster.members[0];
     wait_for_status(member, "Cluster version 2 (finalized).");
-    member.says(&["raised the cluster version"]);
+    member.wait_for_log(&["raised the cluster version"]);
     wait_for(member, &["diagnose"], &format!("Releases: {QUORATE_VERSION} (m"));
     let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
     assert!(metrics.contains("\nquorate_cluster_version 2\n"));
@@ -54,7 +54,7 @@ fn a_new_or_restored_cluster_has_the_newest_version() {
     let token = ["--initial-cluster-token", "it"];
     assert_eq!(tool("quorateutl", &[&restore[..], &place, &token].concat()).code, 0);
     member.start();
-    member.serves();
+    member.wait_until_serving();
     wait_for_status(member, "Cluster version 2 (finalized).");
 }
 
@@ -100,7 +100,7 @@ fn the_version_rises_after_the_delay_once_no_member_holds_it() {
     member.kill();
     member.add_flag("--hold-cluster-version=false");
     member.start();
-    member.serves();
+    member.wait_until_serving();
     wait_for_status(member, "version 2 will be finalized automatically after a delay of 24h 0m");
     member.kill();
     member.add_flag("--finalize-upgrade-after=1s");

@@ -1,4 +1,4 @@
-//! Replays the fuzzing corpus of `wal_recover`, and writes the part of it that is made by hand.
+//! Replays the fuzzing corpus of `wal_recover`, and generates its seed inputs.
 
 use bytes::Bytes;
 use quorate::io::MemDisk;
@@ -15,7 +15,7 @@ fn corpus() -> PathBuf {
     crate::harness::repository().join("fuzz/corpus/wal_recover")
 }
 
-/// The names of the inputs made here, each with whether it is a log.
+/// Returns each seed input's name, whether it is a recoverable WAL, and its bytes.
 fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
     let short = log(4, 0, 40);
     let long = log(14, 0, 150);
@@ -50,7 +50,7 @@ fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
     seeds
 }
 
-/// The files of a log of `batches` batches, of which the first `trim` entries are trimmed.
+/// Returns the files of a WAL with `batches` batches, whose first `trim` entries are trimmed.
 fn log(batches: u64, trim: u64, data_bytes: usize) -> Files {
     let (disk, dir) = (MemDisk::new(1), Path::new("/wal"));
     let identity =
@@ -69,7 +69,7 @@ fn log(batches: u64, trim: u64, data_bytes: usize) -> Files {
         let data = vec![index as u8; data_bytes];
         let mut entries = vec![entry(index, index, EntryKind::Command, data)];
         if index % 5 == 0 {
-            // Replaces the entry before.
+            // Overwrite the previous entry.
             entries.insert(0, entry(index, index - 1, EntryKind::Empty, Vec::new()));
         }
         let mut records = vec![Record::Append { group: busy, entries }];
@@ -124,8 +124,8 @@ fn the_inputs_made_by_hand_are_what_they_are_called_and_committed() {
     }
 }
 
-/// Every byte of every input changed a little, checksums made right: a poor fuzzer, but in every
-/// test run.
+/// Mutates single bytes of every seed input, with checksums recomputed. This is a weak fuzzer, but
+/// it is part of every test run.
 #[test]
 fn neighbours_of_the_corpus_are_opened_or_refused() {
     let mut logs = 0;

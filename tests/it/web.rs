@@ -1,19 +1,19 @@
-//! A plain HTTP/1.1 client for the tests: one request for each connection, and streams line by
-//! line.
+//! A plain HTTP/1.1 client for the tests. It sends one request per connection, and can read
+//! streamed responses line by line.
 
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// An answer, its body read or still on its way.
-pub struct Answer {
+/// A response with its complete body.
+pub struct Response {
     pub status: u16,
     headers: Vec<(String, String)>,
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
@@ -24,7 +24,7 @@ impl Answer {
 
 pub struct Web {
     pub address: String,
-    /// Sent with every request.
+    /// Extra headers that are sent with every request.
     pub headers: Vec<(&'static str, String)>,
 }
 
@@ -38,7 +38,7 @@ impl Web {
         Web { address: self.address.clone(), headers }
     }
 
-    /// Sends a request and reads the head of the answer.
+    /// Sends a request, and reads the response's status line and headers.
     pub fn open(&self, method: &str, path: &str, body: &str) -> Stream {
         let mut socket = TcpStream::connect(&self.address).expect("the server accepts");
         socket.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
@@ -48,7 +48,7 @@ impl Web {
         }
         head.push_str(&format!("Connection: close\r\nContent-Length: {}\r\n\r\n", body.len()));
         socket.write_all(head.as_bytes()).expect("sent");
-        // A server that refuses by the head alone may not read the rest.
+        // A server that refuses the request by its headers may not read the body.
         let _ = socket.write_all(body.as_bytes());
         let mut reader = BufReader::new(socket);
         let mut line = || {
@@ -69,88 +69,89 @@ impl Web {
         Stream { status, headers, reader, chunked, length, waiting: Vec::new() }
     }
 
-    pub fn ask(&self, method: &str, path: &str, body: &str) -> Answer {
+    pub fn request(&self, method: &str, path: &str, body: &str) -> Response {
         self.open(method, path, body).whole()
     }
     pub fn get(&self, path: &str) -> (u16, String) {
-        let answer = self.ask("GET", path, "");
+        let answer = self.request("GET", path, "");
         (answer.status, answer.body)
     }
     pub fn post(&self, path: &str, body: &str) -> (u16, String) {
-        let answer = self.ask("POST", path, body);
+        let answer = self.request("POST", path, body);
         (answer.status, answer.body)
     }
-    /// A POST that must be answered with this, to the letter.
+    /// Sends a POST, and asserts that the response has exactly this status and body.
     #[track_caller]
-    pub fn answers(&self, path: &str, body: &str, status: u16, text: &str) {
+    pub fn assert_response(&self, path: &str, body: &str, status: u16, text: &str) {
         assert_eq!(self.post(path, body), (status, text.to_string()), "{path} {body}");
     }
-    /// A POST that must succeed.
+    /// Sends a POST, asserts that it succeeds, and returns the JSON body.
     pub fn ok(&self, path: &str, body: &str) -> Value {
-        let answer = self.ask("POST", path, body);
+        let answer = self.request("POST", path, body);
         assert_eq!(answer.status, 200, "{path} {body}: {}", answer.body);
         answer.json()
     }
 }
 
-/// An answer whose body is on its way. Dropping it closes the connection.
+/// A response whose body has not been read yet. Dropping it closes the connection.
 pub struct Stream {
     pub status: u16,
     headers: Vec<(String, String)>,
     reader: BufReader<TcpStream>,
     chunked: bool,
-    /// What is left of a body that is not in chunks. Not every server closes the connection after it.
+    /// Remaining bytes of a body that is not chunked. Not every server closes the connection after
+    /// the body.
     length: u64,
     waiting: Vec<u8>,
 }
 
 impl Stream {
-    /// The next piece of the body; empty at its end.
-    fn piece(&mut self) -> Vec<u8> {
-        let mut piece = Vec::new();
+    /// Reads the next chunk of the body, which is empty at the end.
+    fn chunk(&mut self) -> Vec<u8> {
+        let mut chunk = Vec::new();
         if !self.chunked {
-            self.reader.by_ref().take(self.length).read_to_end(&mut piece).expect("the body");
+            self.reader.by_ref().take(self.length).read_to_end(&mut chunk).expect("the body");
             self.length = 0;
-            return piece;
+            return chunk;
         }
         let mut size = String::new();
         self.reader.read_line(&mut size).expect("a chunk's size");
         let size = usize::from_str_radix(size.trim_end(), 16).expect("a chunk's size");
-        piece.resize(size + 2, 0);
-        self.reader.read_exact(&mut piece).expect("a chunk");
-        piece.truncate(size);
-        piece
+        chunk.resize(size + 2, 0);
+        self.reader.read_exact(&mut chunk).expect("a chunk");
+        chunk.truncate(size);
+        chunk
     }
-    /// The next line of the body as JSON; `None` at its end.
+    /// Reads the next line of the body as JSON, or returns `None` at the end.
     pub fn line(&mut self) -> Option<Value> {
         loop {
             if let Some(end) = self.waiting.iter().position(|&byte| byte == b'\n') {
                 let line: Vec<u8> = self.waiting.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).expect("JSON"));
             }
-            let piece = self.piece();
-            if piece.is_empty() {
+            let chunk = self.chunk();
+            if chunk.is_empty() {
                 assert!(self.waiting.is_empty(), "an unfinished line");
                 return None;
             }
-            self.waiting.extend(piece);
+            self.waiting.extend(chunk);
         }
     }
-    pub fn whole(mut self) -> Answer {
+    pub fn whole(mut self) -> Response {
         let mut body = std::mem::take(&mut self.waiting);
         loop {
-            let piece = self.piece();
-            if piece.is_empty() {
+            let chunk = self.chunk();
+            if chunk.is_empty() {
                 break;
             }
-            body.extend(piece);
+            body.extend(chunk);
         }
         let body = String::from_utf8(body).expect("text");
-        Answer { status: self.status, headers: self.headers, body }
+        Response { status: self.status, headers: self.headers, body }
     }
 }
 
-/// Bytes as the gateway spells them.
+/// Encodes `bytes` in base64, as the gateway does.
 pub fn b64(bytes: &str) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::new();

@@ -1,8 +1,8 @@
-//! What a client sees on the wire besides answers: refusals in etcd's words, counters, and streams
-//! that are reset.
+//! Tests gRPC-level behaviour: refusals with etcd's error texts, request counters, and stream
+//! resets.
 
 use crate::client::{Client, refused};
-use crate::harness::{Cluster, PATIENCE, channel, http_get, is_quorate};
+use crate::harness::{Cluster, WAIT_TIMEOUT, channel, http_get, is_quorate};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::healthpb::health_client::HealthClient;
@@ -10,7 +10,7 @@ use quorate::api::proto::healthpb::{HealthCheckRequest, HealthCheckResponse};
 use std::time::Duration;
 use tonic::Code;
 
-/// The head of a gRPC request, for those who speak HTTP/2 by hand.
+/// Returns the headers of a gRPC request, for tests that use raw HTTP/2.
 pub fn rpc(url: &str) -> http::Request<()> {
     http::Request::post(url)
         .header("content-type", "application/grpc")
@@ -19,7 +19,7 @@ pub fn rpc(url: &str) -> http::Request<()> {
         .expect("a request")
 }
 
-/// A short message as its body.
+/// Encodes a message of less than 256 bytes as a gRPC frame.
 pub fn framed(message: &impl prost::Message) -> Bytes {
     let mut frame = vec![0, 0, 0, 0, message.encoded_len() as u8];
     message.encode(&mut frame).expect("a Vec takes all");
@@ -55,7 +55,7 @@ async fn refusals_are_counted() {
     }
 
     if !is_quorate() {
-        // etcd does not count what gRPC refused before it.
+        // etcd does not count requests that its gRPC library refused.
         return;
     }
     let (_, metrics) = http_get(&address, "/metrics").expect("the server answers");
@@ -72,7 +72,8 @@ async fn refusals_are_counted() {
     }
 }
 
-/// A client whose time is over in the middle of a long answer must not take it for a broken one.
+/// If the deadline passes in the middle of a large response, the stream is reset, so that the
+/// client does not see a truncated message.
 #[tokio::test]
 async fn a_deadline_within_an_answer_resets_it() {
     let cluster = Cluster::start("wire-deadline", 1, &[]);
@@ -81,7 +82,8 @@ async fn a_deadline_within_an_answer_resets_it() {
     for n in 0..4 {
         client.put(&format!("k{n}"), &"v".repeat(1_000_000)).await.expect("a put");
     }
-    // A machine that is too busy to look at the time sends all of it, which harms nobody.
+    // Retry: on a busy machine the server may send everything before it checks the deadline, which
+    // is harmless.
     for _ in 0..5 {
         let (reason, taken) = range_with_a_deadline(&address).await;
         if taken < 4_000_000 {
@@ -93,7 +95,8 @@ async fn a_deadline_within_an_answer_resets_it() {
     panic!("no deadline counts");
 }
 
-/// Takes nothing of a long answer until its time is over; then how it ended, and how much came.
+/// Requests a large range, and reads it only after the deadline. Returns the reset reason, if any,
+/// and the bytes received.
 async fn range_with_a_deadline(address: &str) -> (Option<h2::Reason>, usize) {
     let socket = tokio::net::TcpStream::connect(address).await.expect("accepted");
     let (mut send, connection) = h2::client::handshake(socket).await.expect("HTTP/2");
@@ -104,7 +107,7 @@ async fn range_with_a_deadline(address: &str) -> (Option<h2::Reason>, usize) {
     let range = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     body.send_data(framed(&range), true).expect("sent");
     let mut answer = answer.await.expect("an answer begins").into_body();
-    // Nothing of it is taken until the time is over.
+    // Read nothing until the deadline has passed.
     tokio::time::sleep(Duration::from_millis(600)).await;
     let mut taken = 0;
     let end = async {
@@ -119,7 +122,7 @@ async fn range_with_a_deadline(address: &str) -> (Option<h2::Reason>, usize) {
         }
     };
     let end =
-        tokio::time::timeout(PATIENCE, end).await.expect("the stream is neither ended nor reset");
+        tokio::time::timeout(WAIT_TIMEOUT, end).await.expect("the stream is neither ended nor reset");
     let reason = end.and_then(Result::err).and_then(|error| error.reason());
     connection.abort();
     (reason, taken)

@@ -1,5 +1,5 @@
-//! Data directories, a snapshot and a continuous backup that old servers wrote open with their
-//! whole content.
+//! Tests that data directories, a snapshot and a continuous backup written by older servers open
+//! with all their content.
 
 use super::fixture::{Fixture, start, tool};
 use quorate::btree::{Store, StoreOptions, format_of};
@@ -15,7 +15,7 @@ fn open_store(data_dir: &Path) -> Store {
     Store::open_to_read(Arc::new(OsDisk), &path, options).expect("the store opens")
 }
 
-/// The last entry of the root group that the store file holds.
+/// Returns the index of the root group's last checkpointed entry.
 fn checkpointed_index(data_dir: &Path) -> u64 {
     let store = open_store(data_dir);
     GroupMeta::decode(&store.group_metas()[&GroupId::ROOT], store.path())
@@ -41,10 +41,10 @@ fn opens_whole(commit: &str, format: u32) {
         start(&mut member);
         fixture.replay("content.json", &member);
         if directory == "stopped" {
-            // Old rows are also overwritten, compacted and deleted as the old server did it.
+            // Overwriting, compacting and deleting old rows gives the old server's responses.
             fixture.replay("workload.json", &member);
         } else {
-            // The checkpoint of this build now stands on top of the old pages.
+            // Restart from a checkpoint that this build wrote on top of the old pages.
             member.terminate();
             start(&mut member);
             fixture.replay("content.json", &member);

@@ -42,11 +42,11 @@ fn read(data_dir: &Path) -> Directory {
     directory
 }
 
-/// The rows that do not depend on when and where the member ran.
+/// Returns the rows that do not depend on when and where the member ran.
 fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String> {
     let mut rows = BTreeMap::new();
     for ((group, kind, key), (value, live)) in &directory.rows {
-        // The applied index, and a member's client URLs.
+        // Skip the rows that hold the applied index and a member's client URLs.
         if !matches!((*kind, &key[..]), (META, b"s") | (ROOT, [b'm', ..])) {
             // A buffered row replaces the one in the by-key tree, which comes first.
             let kind = if *kind == BY_KEY_BUFFER { BY_KEY } else { *kind };
@@ -132,7 +132,7 @@ fn nothing_newer_than_version_1_is_written_until_the_upgrade_is_finalized() {
         assert!(kinds.is_superset(&[1, 2, 3, 4, 5, 10].into()), "{}: {kinds:?}", member.name);
     }
 
-    // The reader does notice a newer format.
+    // Check that the version 1 reader does reject a newer format.
     second.start();
     start(&mut first);
     Gateway::new(&second).until_ok("cluster/member/list", &json!({"linearizable": true}));

@@ -1,7 +1,7 @@
 //! The archives of tests/compat/data/: what an old server wrote, and the requests that it answered.
 //! tests/compat/record/data.py describes their content.
 
-use crate::harness::{Member, PATIENCE, Ran, TempDir, free_port, server_binary};
+use crate::harness::{Member, WAIT_TIMEOUT, Ran, TempDir, free_port, server_binary};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -30,7 +30,7 @@ impl Fixture {
         self.0.path().join(name)
     }
 
-    /// The recorded member with the data directory `directory`, not started.
+    /// Configures the recorded member with the data directory `directory`, without starting it.
     pub fn member(&self, directory: &str, flags: &[&str]) -> Member {
         let ports = (free_port(), free_port());
         let cluster = format!("m1=http://127.0.0.1:{}", ports.1);
@@ -57,7 +57,7 @@ impl Fixture {
                     break;
                 }
                 assert!(
-                    step["repeat"] == true && begun.elapsed() < PATIENCE,
+                    step["repeat"] == true && begun.elapsed() < WAIT_TIMEOUT,
                     "request {number} of {file}:\n{:.3000}\ngot\n{:.3000}\n{}",
                     step.to_string(),
                     response.to_string(),
@@ -73,14 +73,15 @@ fn is_expected(step: &Value, response: &Value) -> bool {
     let Some(expected) = step["response"].as_object() else {
         return response["code"] == step["code"];
     };
-    // An omitted field is an empty one, so an exact response must not have further fields either.
+    // An omitted field counts as empty, so an exact response must have no extra fields either.
     let is_exact = response.as_object().is_some_and(|it| it.len() == expected.len());
     response.get("code").is_none()
         && contains(response, &step["response"])
         && (is_exact || step["partial"] == true)
 }
 
-/// Whether `actual` is `expected` with, at most, further fields. A key-value pair must be equal.
+/// Returns whether `actual` matches `expected`, ignoring extra fields. Key-value pairs must be
+/// equal.
 fn contains(actual: &Value, expected: &Value) -> bool {
     match (actual, expected) {
         (Value::Object(_), Value::Object(fields)) if !fields.contains_key("key") => {
@@ -97,7 +98,7 @@ fn contains(actual: &Value, expected: &Value) -> bool {
 /// A client of one member's JSON gateway.
 pub struct Gateway {
     address: String,
-    /// By keyspace and user.
+    /// Auth tokens, by keyspace and user.
     tokens: BTreeMap<(String, String), String>,
 }
 
@@ -106,8 +107,8 @@ impl Gateway {
         Gateway { address: member.client(), tokens: BTreeMap::new() }
     }
 
-    /// An empty `keyspace` is the default one, and an empty `user` sends no token. A failure is a
-    /// response with a `code`.
+    /// Sends a request and returns the response, which has a `code` if the request failed. An empty
+    /// `keyspace` selects the default one, and an empty `user` sends no token.
     pub fn send(&mut self, keyspace: &str, user: &str, path: &str, request: &Value) -> Value {
         let mut headers = String::new();
         if !keyspace.is_empty() {
@@ -131,7 +132,7 @@ impl Gateway {
             .unwrap_or_else(|error| json!({"code": "no response", "message": error.to_string()}))
     }
 
-    /// Repeats a request of root in the default keyspace until it succeeds.
+    /// Repeats a request as root in the default keyspace until it succeeds.
     pub fn until_ok(&mut self, path: &str, request: &Value) -> Value {
         let begun = Instant::now();
         loop {
@@ -139,14 +140,14 @@ impl Gateway {
             if response.get("code").is_none() {
                 return response;
             }
-            assert!(begun.elapsed() < PATIENCE, "{path} {request}: {response}");
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "{path} {request}: {response}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
     fn post(&self, path: &str, headers: &str, body: &str) -> std::io::Result<Value> {
         let mut socket = std::net::TcpStream::connect(&self.address)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
         // HTTP/1.0 has no chunked responses.
         let (host, length) = (&self.address, body.len());
         let request = format!(
@@ -164,13 +165,13 @@ pub fn start(member: &mut Member) {
     member.start();
     let (begun, mut gateway) = (Instant::now(), Gateway::new(member));
     loop {
-        // Auth is enabled in every fixture, so a member that serves asks for a user.
+        // Auth is enabled in every fixture, so this error means that the member is serving.
         let response = gateway.send("", "", "kv/range", &json!({"key": "eA=="}));
         if response["message"] == "etcdserver: user name is empty" {
             return;
         }
         let has_ended = member.ends_within(Duration::from_millis(20)).is_some();
-        assert!(!has_ended && begun.elapsed() < PATIENCE, "{response}\n{}", member.log_text());
+        assert!(!has_ended && begun.elapsed() < WAIT_TIMEOUT, "{response}\n{}", member.log_text());
     }
 }
 

@@ -3,15 +3,15 @@
 
 use super::describe::{self, Environment};
 use super::{assert_none, lines};
-use crate::harness::{Cluster, PATIENCE, channel, http, http_get, runtime, server_binary};
+use crate::harness::{Cluster, WAIT_TIMEOUT, channel, http, http_get, runtime, server_binary};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// The recorded lines of both releases that start with one of `kinds`. Where 9d62c21 has replaced
-/// something of 8451ed1, 9d62c21 stands.
+/// Returns the recorded lines of both releases that start with one of `kinds`, except the lines of
+/// 8451ed1 that 9d62c21 has superseded.
 fn released(kinds: &[&str]) -> BTreeSet<String> {
     let superseded = lines("interfaces/superseded.txt");
     let first = lines("interfaces/8451ed1.txt").into_iter().filter(|it| !superseded.contains(it));
@@ -79,7 +79,7 @@ fn watch_still_reads_its_variables() {
         .envs(named.into_iter().zip(["a", "z"]));
     let mut child = watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts");
     let begun = Instant::now();
-    while child.try_wait().expect("a child").is_none() && begun.elapsed() < PATIENCE {
+    while child.try_wait().expect("a child").is_none() && begun.elapsed() < WAIT_TIMEOUT {
         std::thread::sleep(Duration::from_millis(20));
     }
     let _ = child.kill();
@@ -92,7 +92,8 @@ fn protobuf_definitions_are_kept() {
     assert_kept(&["rpc ", "field ", "enum "], describe::protobuf(quorate::api::proto::DESCRIPTORS));
 }
 
-/// Calls an RPC without a request message, so that it changes nothing.
+/// Returns whether the server implements an RPC. Sends no request message, so that the call changes
+/// nothing.
 async fn is_served(address: &str, path: &str) -> bool {
     let mut client = tonic::client::Grpc::new(channel(address));
     client.ready().await.expect("a connection");
@@ -154,7 +155,7 @@ fn metrics_are_still_exported() {
     http_get(&cluster.members[0].client(), "/readyz").expect("a page");
     // Some series appear only with the first round trip between the members.
     let (kinds, begun, mut current) = (["metric ", "label "], Instant::now(), BTreeSet::new());
-    while !released(&kinds).is_subset(&current) && begun.elapsed() < PATIENCE {
+    while !released(&kinds).is_subset(&current) && begun.elapsed() < WAIT_TIMEOUT {
         for member in &cluster.members {
             current.extend(metrics(&http_get(&member.client(), "/metrics").expect("a page").1));
         }

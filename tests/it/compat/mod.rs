@@ -1,5 +1,5 @@
-//! Guards against breaking what a release stored, sent or offered. The records that they compare
-//! with are in tests/compat/; its README says how each was made.
+//! Tests that this build stays compatible with the files, messages and interfaces of earlier
+//! releases. The recordings are in tests/compat/, whose README says how each was made.
 
 #[path = "../../compat/record/codec.rs"]
 mod codec;
@@ -24,8 +24,8 @@ use crate::harness::repository;
 use quorate::types::version::ClusterVersion;
 use std::path::{Path, PathBuf};
 
-/// The records of released versions, with the first half of their SHA-256. A release does not
-/// change, so neither do these files: whatever is new belongs to a newer version.
+/// The recordings of released versions, each with the first half of its SHA-256. These files must
+/// never change: anything new belongs to a newer version.
 const RELEASED: &[(&str, &str)] = &[
     ("data/8451ed1.tar.gz", "5d68e5abb9b3e3df8458f0e7f91c475a"),
     ("data/4a84f7c.tar.gz", "a7fc093dfe4ff3afb18390524dec321e"),

@@ -28,7 +28,7 @@ pub struct Directory {
     pub entries: BTreeMap<(u64, u64), (u8, Bytes)>,
 }
 
-/// Every method returns `None` for bytes that are not what it reads.
+/// A cursor over encoded bytes. Every method returns `None` if the input is malformed.
 struct Scan<'a>(&'a [u8]);
 
 fn require(condition: bool) -> Option<()> {
@@ -67,7 +67,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Reads a data directory, or names the first thing in it that version 1 does not have.
+/// Reads a data directory. The error names the first item in it that is not part of version 1.
 pub fn read(data_dir: &Path) -> Result<Directory, String> {
     let mut directory = Directory::default();
     for file in super::files(data_dir) {
@@ -137,7 +137,7 @@ fn group_meta(value: &mut Scan) -> Option<()> {
     value.end()
 }
 
-/// One version of one key, up to the end of its value.
+/// Parses the record of one version of a key, up to the end of its value.
 fn record(value: &mut Scan, is_head: bool) -> Option<()> {
     let flags = value.byte_below(16)?;
     let [tombstone, value_apart, leased, key_apart] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
@@ -288,7 +288,7 @@ impl Directory {
         }
         let word = |at: usize| Scan(&file[at..]).fixed(8).expect("a whole word");
         let (mut number, mut at) = (word(72), 88 + 56 * word(80) as usize);
-        // A recycled segment goes on with batches of lower numbers.
+        // In a recycled segment, the current batches are followed by stale ones with lower numbers.
         while file[at..].starts_with(b"BTCH") && word(at + 8) == number {
             let mut records = Scan(&file[at + 24..]);
             loop {
@@ -304,7 +304,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Returns the kind of the record.
+    /// Parses one WAL record and returns its kind.
     fn read_record(&mut self, records: &mut Scan) -> Option<u64> {
         let (length, _crc) = (records.fixed(4)?, records.fixed(4)?);
         let (kind, group) = (records.fixed(1)?, records.fixed(8)?);

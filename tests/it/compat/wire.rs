@@ -10,7 +10,8 @@ use quorate::types::NodeId;
 use quorate::types::version::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The types of `Value`. Whatever they contain is sent or logged too.
+/// The types that `Value` wraps. Every type that they contain is also sent to peers or written to
+/// the Raft log.
 const ROOTS: [&str; 8] = [
     "Proposal",
     "ConfChange",
@@ -21,12 +22,14 @@ const ROOTS: [&str; 8] = [
     "PeerFrame",
     "Greeting",
 ];
-/// Where those types are declared, below src/.
+/// The modules below src/ that declare `ROOTS` and the types they contain.
 const SOURCES: [&str; 5] =
     ["types", "transport", "multiraft/wire.rs", "multiraft/change.rs", "node/membership.rs"];
-/// Sent as a number; a member reads one that it does not know as `Unhealthy`.
+/// An enum that may gain variants: it is sent as a number, and a member reads an unknown number as
+/// `Unhealthy`.
 const OPEN_ENDED: &str = "ApiError";
-/// Sent as `Refusal::NotMet`, which a test below checks.
+/// A variant that has no encoding of its own. It is sent as `Refusal::NotMet`, which a test below
+/// checks.
 const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
 
 /// The cluster version that the code demands before it uses a value. Types without a
@@ -79,9 +82,9 @@ fn recorded_bytes_keep_their_meaning_and_their_version() {
                 .push(format!("{label} was encoded as {bytes}, now as {}", hex(&encode(&value))));
         }
         if min_version(&value) != version {
-            let says = min_version(&value);
+            let actual = min_version(&value);
             problems
-                .push(format!("{label} is recorded in version {version}, min_version() is {says}"));
+                .push(format!("{label} is recorded in version {version}, min_version() is {actual}"));
         }
     }
     assert_none(&problems, "An encoding never changes: add a variant under a new cluster version.");

@@ -7,7 +7,8 @@ use crate::harness::{etcd_server, repository};
 use crate::pages::runs;
 use quorate_requires::requires;
 
-/// `up DIR` starts a lone member, and `follow` a backup process that `unfollow` stops gracefully.
+/// Shell functions for the test scripts. `up DIR` starts a single member, `follow` starts a backup
+/// process, and `unfollow` stops that process gracefully.
 const SHELL: &str = r#"
     export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=$net.1:2379
     trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
@@ -144,7 +145,8 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
     script("continuous-bases", "127.3.62", commands);
 }
 
-/// Each case catches up with the old history's revision, and ends in the same write as it did.
+/// A script that rolls back and recreates a cluster. Each new cluster reaches the revision of the
+/// old history, and the rolled-back one repeats its last write.
 const HISTORIES: &str = r#"
     histories() { test "$(ls kept | wc -l)" = $1; }
     up one; ctl put a 0; down; cp -a one image
@@ -328,7 +330,7 @@ fn etcd_is_followed_without_writing_to_its_log() {
     script("continuous-etcd", "127.3.71", &format!("server={}\n{commands}", etcd.display()));
 }
 
-/// More than the process buffers, and more than HTTP/2's default window on each watch.
+/// The backlog exceeds the backup process's buffer, and HTTP/2's default window on each watch.
 #[requires(etcdctl)]
 #[test]
 fn a_large_backlog_in_several_keyspaces_is_caught_up() {

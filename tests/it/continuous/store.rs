@@ -1,4 +1,4 @@
-//! The library against a real member and an object store that fails on request.
+//! Tests the `continuous` library against a real member and an object store with injected failures.
 
 use crate::client::Client;
 use crate::harness::{Cluster, channel, runtime};
@@ -105,7 +105,7 @@ fn backed_up<F: Future<Output = ()> + Send>(
         let (connector, observer) = (rig.clone(), rig.clone());
         let backup = Backup { connector, observer, clock: io.clock, entropy: io.entropy, options };
         let stop = scenario(rig.clone(), Client::new(&rig.endpoint));
-        // The simulator runs these futures as tasks.
+        // The simulator spawns these futures as tasks, so they must be `Send`.
         fn sendable<T: Send>(future: T) -> T {
             future
         }

@@ -1,14 +1,14 @@
 //! A keyspace that has lost replicas or its quorum is named by `keyspace list`, `diagnose`, `/metrics` and a refused
 //! `member remove`, at any member and during any outage.
 
-use crate::harness::{Cluster, Member, PATIENCE, Ran, http_get};
+use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran, http_get};
 use crate::keyspaces::{ctl, ok};
 use std::time::{Duration, Instant};
 
 /// Runs the command until its result satisfies `is_expected`.
 #[track_caller]
 fn ctl_until(member: &Member, args: &[&str], is_expected: impl Fn(&Ran) -> bool) -> Ran {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let ran = ctl(member, args);
         if is_expected(&ran) {
@@ -100,7 +100,7 @@ fn a_member_without_a_replica_names_what_is_lost() {
     lists(first, &[], &healthy);
     assert_eq!(labelled("single", "no-replicas"), None);
 
-    // The remedy that the refusal names works.
+    // Deleting the affected keyspaces, as the error message advises, unblocks the removal.
     third.kill();
     ok_eventually(first, &["keyspace", "delete", "single"]);
     assert_eq!(labelled("single", "no-replicas"), None, "a deleted keyspace raises no alert");
@@ -144,7 +144,7 @@ fn keyspaces_are_named_while_the_default_keyspace_has_no_quorum() {
 
     // Authentication by password needs a quorum too.
     second.start();
-    first.serves();
+    first.wait_until_serving();
     ok_eventually(first, &["user", "add", "root:secret"]);
     ok(first, &["auth", "enable"]);
     let refused = ctl(first, &["--user=root:wrong", "keyspace", "list"]);
@@ -162,7 +162,7 @@ fn an_evicted_keyspace_is_reported_without_loading_it() {
     let [first, second, third] = &mut cluster.members[..] else { unreachable!("there are three") };
     create_on(first, "idle", "m2");
     create_on(first, "pair", "m2,m3");
-    let deadline = Instant::now() + PATIENCE * 2;
+    let deadline = Instant::now() + WAIT_TIMEOUT * 2;
     // Only the default keyspace is left in memory.
     while metric(second, "quorate_keyspaces_unfolded") != Some(1) {
         assert!(Instant::now() < deadline, "the keyspaces are not evicted");

@@ -1,14 +1,14 @@
 //! One snapshot holds every keyspace wherever it is placed, and the tools read store files with their WAL.
 
-use crate::harness::{Cluster, Member, PATIENCE, Ran};
-use crate::keyspaces::{ask, ctl, ok, tool};
+use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran};
+use crate::keyspaces::{post_with_host, ctl, ok, tool};
 use quorate_requires::requires;
 use std::time::{Duration, Instant};
 
 #[track_caller]
-fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !is_so() {
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let end = Instant::now() + WAIT_TIMEOUT;
+    while !condition() {
         assert!(Instant::now() < end, "never: {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -32,7 +32,7 @@ fn place(at: &Member, name: &str, on: &str) {
     ok(at, &["--keyspace", name, "put", "who", name]);
 }
 
-/// Retries, because a restored keyspace may be moving.
+/// Waits until `key` has `value`. It retries because a restored keyspace may be moving.
 #[track_caller]
 fn has_value(at: &Member, flags: &[&str], key: &str, value: &str) {
     let get = [flags, &["get", key, "--print-value-only"]].concat();
@@ -57,7 +57,7 @@ fn start(cluster: &mut Cluster) {
     cluster.wait_ready();
 }
 
-/// The wanted number of replicas, and the members that have one.
+/// Returns the keyspace's replication factor and the number of members that have a replica.
 fn replicas(at: &Member, flags: &[&str], name: &str) -> (String, usize) {
     let all = ctl(at, &[flags, &["keyspace", "where"]].concat()).stdout;
     let line = all.lines().find(|line| line.starts_with(&format!("{name}, "))).unwrap_or(", , ");
@@ -73,7 +73,7 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
     for (name, on) in [("near", "m1"), ("far", "m2"), ("pair", "m2,m3")] {
         place(here, name, on);
     }
-    // More than a member buffers in memory.
+    // Write more than a member buffers in memory during a snapshot.
     let large = "x".repeat(120_000);
     for n in 0..40 {
         ok(here, &["--keyspace=far", "put", &format!("large{n}"), &large]);
@@ -141,8 +141,8 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     assert!(saved.stderr.contains("keyspace \"alone\" had no quorum"), "{saved:?}");
     let previous = utl(&["snapshot", "status", &format!("{file}.previous"), "--keyspaces"]);
     assert!(previous.stdout.contains("lost, serving"), "{previous:?}");
-    here.says(&["the snapshot is incomplete", "lost"]);
-    let (_, json) = ask(&here.client(), "localhost", "/v3/maintenance/snapshot", "{}");
+    here.wait_for_log(&["the snapshot is incomplete", "lost"]);
+    let (_, json) = post_with_host(&here.client(), "localhost", "/v3/maintenance/snapshot", "{}");
     assert!(json.contains("grpc-metadata-quorate-keyspaces-missing: lost\r\n"));
 
     let status = utl(&["snapshot", "status", &file]);
@@ -162,7 +162,7 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     has_value(first, &["--keyspace=alone"], "who", "alone");
     ctl(first, &["--keyspace=lost", "get", "who"]).fails("keyspace not found");
 
-    // The replica count outlasts a cluster that is too small for it.
+    // The replication factor is kept while the cluster is too small for it.
     assert_eq!(replicas(first, &[], "alone"), ("2".into(), 1));
     let ports = (crate::harness::free_port(), crate::harness::free_port());
     let initial = format!("{},m2=http://127.0.0.1:{}", first.initial(), ports.1);
@@ -181,7 +181,7 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
     for n in 0..5 {
         ok(member, &["--keyspace=a", "put", &format!("k{n}"), &"v".repeat(100_000)]);
     }
-    // A source beyond its quota and its limits is restored all the same.
+    // A keyspace that exceeds its quota and limits can still be restored.
     ok(member, &["keyspace", "quota", "a", "200kB"]);
     ok(member, &["keyspace", "limit", "a", "--keys=3", "--requests-per-second=500"]);
     let (export, all) = (path(&cluster, "a.db"), path(&cluster, "all.db"));
@@ -199,7 +199,8 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
     let line = ok(member, &["keyspace", "restore", "e", &export, "--quota=0", "--copies=0"]);
     assert!(!line.contains(", 200000,") && line.contains("keys=3"), "{line}");
     assert_eq!(replicas(member, &[], "e").0, "all");
-    // Without --from it would get the default keyspace's keys and users.
+    // Without `--from`, the restore would copy the default keyspace's keys and users, so it is
+    // refused.
     ok(member, &["keyspace", "delete", "a", "--now"]);
     ctl(member, &["keyspace", "restore", "a", &all]).fails("pass --from=a");
 }
@@ -226,12 +227,13 @@ fn every_tool_reads_a_store_file_with_its_wal() {
     ok(member, &["keyspace", "create", "t", "--quota=50MB"]);
     ok(member, &["--keyspace=t", "put", "k", "first"]);
     ok(member, &["put", "k", "old"]);
-    // An old checkpoint under a newer WAL, as after a crash, whenever checkpoints happen.
+    // Pair an old checkpoint with a newer WAL, as after a crash. Saving a copy makes this
+    // independent of checkpoint timing.
     member.terminate();
     let (db, wal) = (member.data_dir.join("member/snap/db"), member.data_dir.join("member/wal"));
     let checkpoint = std::fs::read(&db).expect("a store");
     member.start();
-    member.serves();
+    member.wait_until_serving();
     ok(member, &["put", "k", "newest"]);
     ok(member, &["--keyspace=t", "put", "k", "second"]);
     let hash = ok(member, &["endpoint", "hashkv"]).split(", ").nth(1).expect("a hash").to_string();

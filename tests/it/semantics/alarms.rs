@@ -1,4 +1,4 @@
-//! Alarms and limits: what they refuse, and what goes on.
+//! Alarms and size limits: which requests they refuse, and which still succeed.
 
 use super::*;
 use pb::AlarmType::{Corrupt, Nospace};

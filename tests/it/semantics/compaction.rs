@@ -1,4 +1,4 @@
-//! Compaction, and the hash over what it keeps.
+//! Compaction, and the HashKV result over the retained history.
 
 use super::*;
 
@@ -9,19 +9,19 @@ fn what_may_be_compacted_and_what_is_kept() {
         for (key, value) in [("k", "1"), ("k", "2"), ("gone", "1"), ("other", "1")] {
             server.set(key, value).await;
         }
-        server.delete(delete("gone", "")).await.expect("deleted"); // 6
-        server.set("k", "3").await; // 7
+        server.delete(delete("gone", "")).await.expect("deleted"); // revision 6
+        server.set("k", "3").await; // revision 7
         assert_eq!(text(server.compact(8, false).await), FUTURE);
         assert_eq!(server.compact(4, true).await.expect("compacted"), 7, "it makes no revision");
         for revision in [4, 3, 0, -1] {
             assert_eq!(text(server.compact(revision, false).await), COMPACTED, "{revision}");
         }
-        // The newest version at the compact revision stays readable from there on.
+        // A key's latest version as of the compact revision stays readable.
         let at = |key: &'static str, revision| pb::RangeRequest { revision, ..range(key, "") };
         let there = server.range(at("k", 4)).await.expect("readable").kvs;
         assert_eq!((there[0].value.to_vec(), there[0].version), (b"2".to_vec(), 2));
         assert_eq!(keys(&server.range(at("gone", 5)).await.expect("readable").kvs), ["gone"]);
-        // Up to the newest revision; nothing that lives goes.
+        // Compacting at the current revision removes no live key.
         server.compact(7, true).await.expect("compacted");
         assert_eq!(text(server.range(at("k", 6)).await), COMPACTED);
         assert_eq!(keys(&server.range(range("a", "z")).await.expect("all").kvs), ["k", "other"]);
@@ -32,10 +32,10 @@ fn what_may_be_compacted_and_what_is_kept() {
 fn a_delete_at_the_compact_revision_is_still_told() {
     with_server("sem-tombstone", &[], |server| async move {
         server.set("k", "1").await;
-        server.delete(delete("k", "")).await.expect("deleted"); // 3
+        server.delete(delete("k", "")).await.expect("deleted"); // revision 3
         server.set("j", "1").await;
         server.compact(3, true).await.expect("compacted");
-        let mut watch = watches::Watching::open(&server, watches::on("a", "z", 3)).await;
+        let mut watch = watches::WatchStream::open(&server, watches::on("a", "z", 3)).await;
         assert_eq!(watches::changed(&watch.next().await), ["DELETE k", "PUT j"]);
     });
 }

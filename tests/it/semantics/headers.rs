@@ -1,4 +1,4 @@
-//! Which fields an answer's header has.
+//! The fields that each RPC sets in its response header.
 
 use super::*;
 
@@ -32,10 +32,10 @@ fn each_answer_says_who_where_and_when() {
         let mut auth = pb::auth_client::AuthClient::new(server.channel.clone());
         same(auth.auth_status(pb::AuthStatusRequest {}).await.expect("status").into_inner().header);
         same(auth.user_list(pb::AuthUserListRequest {}).await.expect("users").into_inner().header);
-        let (_, made) = watches::Watching::start(&server, watches::on("k", "", 0)).await;
+        let (_, made) = watches::WatchStream::start(&server, watches::on("k", "", 0)).await;
         same(made.header);
 
-        // The cluster's answers know no revision of the store,
+        // Responses of the Cluster service have no revision.
         let mut cluster = pb::cluster_client::ClusterClient::new(server.channel.clone());
         let without = |header: Option<pb::ResponseHeader>| {
             assert_eq!(header, Some(pb::ResponseHeader { revision: 0, ..whole }));
@@ -52,7 +52,7 @@ fn each_answer_says_who_where_and_when() {
         let added = cluster.member_add(add).await.expect("a learner").into_inner();
         without(added.header);
         let id = added.member.expect("the new member").id;
-        // Whoever asks now is told of it, with a quorum's word or without.
+        // Linearizable and serializable member lists both show the learner immediately.
         for linearizable in [true, false] {
             let list = cluster.member_list(pb::MemberListRequest { linearizable }).await;
             let members = list.expect("a list").into_inner().members;
@@ -60,7 +60,8 @@ fn each_answer_says_who_where_and_when() {
         }
         let remove = pb::MemberRemoveRequest { id };
         without(cluster.member_remove(remove).await.expect("removed").into_inner().header);
-        // and these two have none. To oneself is no move.
+        // MoveLeader and Defragment responses have no header. A transfer to the current leader is a
+        // no-op.
         let target_id = whole.member_id;
         let moved = maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await;
         assert_eq!(moved.expect("no move").into_inner().header, None);

@@ -1,10 +1,10 @@
-//! Without a leader: who is told at once, who waits, and what is answered all the same.
+//! Requests while there is no leader: which fail immediately, which wait, and which still succeed.
 
 use super::*;
 use crate::harness::Member;
 use tonic::Request;
 
-fn requiring<T>(message: T) -> Request<T> {
+fn require_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
     request
@@ -29,7 +29,7 @@ fn streams_that_require_a_leader_end_and_the_others_wait() {
             (requests, UnboundedReceiverStream::new(sent))
         };
         let (_strict_requests, sent) = open(&create);
-        let mut strict = watch.watch(requiring(sent)).await.expect("a stream").into_inner();
+        let mut strict = watch.watch(require_leader(sent)).await.expect("a stream").into_inner();
         let (_patient_requests, sent) = open(&create);
         let mut patient = watch.watch(sent).await.expect("a stream").into_inner();
         for stream in [&mut strict, &mut patient] {
@@ -37,7 +37,7 @@ fn streams_that_require_a_leader_end_and_the_others_wait() {
         }
         let (keepalives, sent) = tokio::sync::mpsc::unbounded_channel();
         keepalives.send(pb::LeaseKeepAliveRequest { id: 1 }).expect("open");
-        let sent = requiring(UnboundedReceiverStream::new(sent));
+        let sent = require_leader(UnboundedReceiverStream::new(sent));
         let mut alive = lease.lease_keep_alive(sent).await.expect("a stream").into_inner();
         assert_eq!(alive.message().await.expect("goes on").expect("goes on").ttl, 0);
 
@@ -48,20 +48,20 @@ fn streams_that_require_a_leader_end_and_the_others_wait() {
         let ended = tokio::time::timeout(limit, alive.message()).await.expect("it ends");
         assert_eq!(text(ended), NO_LEADER);
         let waits = tokio::time::timeout(Duration::from_millis(300), patient.message()).await;
-        assert!(waits.is_err(), "who requires nothing waits: {waits:?}");
+        assert!(waits.is_err(), "a watch that requires no leader keeps waiting: {waits:?}");
 
-        // New ones, and single requests, are told at once.
-        assert_eq!(text(kv.range(requiring(range("k", ""))).await), NO_LEADER);
+        // New streams and unary requests that require a leader fail immediately.
+        assert_eq!(text(kv.range(require_leader(range("k", ""))).await), NO_LEADER);
         let (_requests, sent) = open(&create);
-        let refused = async { watch.watch(requiring(sent)).await?.into_inner().message().await };
+        let refused = async { watch.watch(require_leader(sent)).await?.into_inner().message().await };
         assert_eq!(text(refused.await), NO_LEADER);
-        // What this member knows it tells to whoever asks for no more.
+        // A serializable read that does not require a leader still succeeds.
         let local = pb::RangeRequest { serializable: true, ..range("k", "") };
         assert_eq!(kv.range(local).await.expect("a local read").into_inner().count, 1);
-        // It comes back by itself, and the watch that waited is told.
+        // Once the quorum is back, the waiting watch receives new events.
         cluster.members[1..].iter_mut().for_each(Member::start);
         while kv.put(put("k", "2")).await.is_err() {}
-        let told = tokio::time::timeout(limit, patient.message()).await.expect("told");
-        assert_eq!(watches::changed(&told.expect("goes on").expect("goes on")), ["PUT k"]);
+        let response = tokio::time::timeout(limit, patient.message()).await.expect("an event arrives");
+        assert_eq!(watches::changed(&response.expect("goes on").expect("goes on")), ["PUT k"]);
     });
 }

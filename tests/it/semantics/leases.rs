@@ -1,4 +1,4 @@
-//! Leases: how long, whose keys, and how they end.
+//! Leases: TTLs, attached keys, expiry and revocation.
 
 use super::*;
 use std::time::Instant;
@@ -33,11 +33,11 @@ fn keys_of_a_lease() {
         server.grant(2, 600).await.expect("a lease");
         let under = |lease, key: &str| pb::PutRequest { lease, ..put(key, "v") };
         for key in ["c", "a", "b", "d", "e"] {
-            server.put(under(1, key)).await.expect("a put"); // 2 to 6
+            server.put(under(1, key)).await.expect("a put"); // revisions 2 to 6
         }
-        server.put(under(2, "b")).await.expect("moved"); // 7
-        server.set("d", "w").await; // 8: detached
-        server.delete(delete("e", "")).await.expect("deleted"); // 9
+        server.put(under(2, "b")).await.expect("moved"); // revision 7
+        server.set("d", "w").await; // revision 8, detaches the key
+        server.delete(delete("e", "")).await.expect("deleted"); // revision 9
         let attached = |answer: pb::LeaseTimeToLiveResponse| {
             let mut keys = answer.keys;
             keys.sort();
@@ -45,8 +45,8 @@ fn keys_of_a_lease() {
         };
         assert_eq!(attached(server.time_to_live(1).await), ["a", "c"]);
         assert_eq!(attached(server.time_to_live(2).await), ["b"]);
-        let mut watch = watches::Watching::open(&server, watches::on("a", "z", 10)).await;
-        // One revision, in the order of the keys.
+        let mut watch = watches::WatchStream::open(&server, watches::on("a", "z", 10)).await;
+        // A revoke deletes the lease's keys in one revision, in key order.
         assert_eq!(server.revoke(1).await.expect("revoked"), 10);
         assert_eq!(watches::changed(&watch.next().await), ["DELETE a", "DELETE c"]);
         assert_eq!(keys(&server.range(range("a", "z")).await.expect("all").kvs), ["b", "d"]);
@@ -68,13 +68,13 @@ fn a_thousand_keys_end_in_one_revision_after_their_time() {
         }
         let revision = server.revision().await;
         let all = watches::on("k", "l", revision + 1);
-        let mut watch = watches::Watching::open(&server, all).await;
-        let told = watch.next().await;
+        let mut watch = watches::WatchStream::open(&server, all).await;
+        let response = watch.next().await;
         assert!(begin.elapsed() >= Duration::from_secs(2), "{:?}", begin.elapsed());
-        assert_eq!(told.events.len(), 1000);
+        assert_eq!(response.events.len(), 1000);
         let one = |e: &mvccpb::Event| e.kv.as_ref().expect("a pair").mod_revision == revision + 1;
-        assert!(told.events.iter().all(one));
-        assert!(watches::changed(&told).is_sorted(), "in the order of the keys");
+        assert!(response.events.iter().all(one));
+        assert!(watches::changed(&response).is_sorted(), "in the order of the keys");
         assert_eq!(server.time_to_live(1).await.ttl, -1);
     });
 }
@@ -86,8 +86,8 @@ fn a_keepalive_gives_the_whole_time_again() {
         server.put(pb::PutRequest { lease: 1, ..put("k", "") }).await.expect("a put");
         let (requests, sent) = tokio::sync::mpsc::unbounded_channel();
         let sent = UnboundedReceiverStream::new(sent);
-        let ask = |id| requests.send(pb::LeaseKeepAliveRequest { id }).expect("open");
-        ask(1);
+        let keep_alive = |id| requests.send(pb::LeaseKeepAliveRequest { id }).expect("open");
+        keep_alive(1);
         let mut answers =
             server.leases().lease_keep_alive(sent).await.expect("a stream").into_inner();
         let end = Instant::now() + Duration::from_secs(5);
@@ -99,11 +99,11 @@ fn a_keepalive_gives_the_whole_time_again() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
-            ask(1);
+            keep_alive(1);
         }
         assert!(server.get("k").await.is_some(), "far longer than it was granted for");
-        // Answered in the order of asking; one that is unknown is no error.
-        [1, 99, 1].into_iter().for_each(ask);
+        // Keepalives are answered in request order. An unknown lease gets a TTL of 0, not an error.
+        [1, 99, 1].into_iter().for_each(keep_alive);
         for wanted in [(1, 2), (99, 0), (1, 2)] {
             let answer = answers.message().await.expect("goes on").expect("goes on");
             assert_eq!((answer.id, answer.ttl), wanted);

@@ -1,9 +1,9 @@
-//! etcd's semantics over the wire, point by point: what its documentation leaves to be found out.
+//! Tests etcd's semantics over gRPC, especially behaviour that its documentation leaves open.
 //!
-//! Each file is a part of the surface, each test one of its points. They run against etcd as well
-//! (`QUORATE_TEST_SERVER`): what it does is what is expected here, but where a test says that 3.6
-//! changed it. What needs several members is in `membership` and `errors`; what one member does
-//! to others' eyes, in the simulator.
+//! Each file covers one area of the API. The tests also run against etcd (`QUORATE_TEST_SERVER`),
+//! whose behaviour is the expected one, except where a test notes that 3.6 changed it. Behaviour
+//! that needs several members is tested in `membership` and `errors`, and consistency across
+//! members in the simulator.
 
 mod alarms;
 mod compaction;
@@ -27,17 +27,18 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// One member of its own, and a connection to it.
+/// A single-member cluster for one test, and a connection to it.
 pub struct Server {
     _cluster: Cluster,
     pub address: String,
     pub channel: Channel,
-    /// In a further keyspace nobody changes who the members are.
+    /// Whether the connection uses the default keyspace. A named keyspace cannot change the
+    /// membership.
     pub is_default: bool,
 }
 
-/// Runs a test of one member that starts empty: in its default keyspace, and in a further one, where nothing
-/// may be different.
+/// Runs `test` twice, each time on a new member: in the default keyspace, and in a named keyspace,
+/// which must behave identically.
 pub fn with_server<F: Future<Output = ()>>(name: &str, flags: &[&str], test: impl Fn(Server) -> F) {
     let run = |(cluster, address): (Cluster, String), is_default| {
         runtime().block_on(async {
@@ -84,11 +85,11 @@ impl Server {
         let request = pb::CompactionRequest { revision, physical };
         Ok(revision_of(&self.kv().compact(request).await?.into_inner().header))
     }
-    /// Puts it and gives the revision.
+    /// Puts a key and returns the revision of the put.
     pub async fn set(&self, key: &str, value: &str) -> i64 {
         revision_of(&self.put(put(key, value)).await.expect("a put").header)
     }
-    /// The newest pair of a key.
+    /// Returns the latest version of a key.
     pub async fn get(&self, key: &str) -> Option<mvccpb::KeyValue> {
         self.range(range(key, "")).await.expect("a range").kvs.pop()
     }
@@ -134,11 +135,11 @@ pub fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
         ..Default::default()
     }
 }
-/// A txn without a compare, so that its first list runs.
+/// Returns a txn without compares, so that `ops` always run.
 pub fn txn(ops: impl IntoIterator<Item = Op>) -> pb::TxnRequest {
     pb::TxnRequest { success: list(ops), ..Default::default() }
 }
-/// A list of operations.
+/// Wraps operations for the `success` or `failure` branch of a txn.
 pub fn list(ops: impl IntoIterator<Item = Op>) -> Vec<pb::RequestOp> {
     ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect()
 }
@@ -158,14 +159,14 @@ pub fn compare(key: &str, result: CompareResult, operand: TargetUnion) -> pb::Co
         ..Default::default()
     }
 }
-/// The answer of a range inside of a txn.
+/// Returns the range response at index `at` of a txn response.
 pub fn ranged(answer: &pb::TxnResponse, at: usize) -> &pb::RangeResponse {
     match &answer.responses[at].response {
         Some(Answer::ResponseRange(range)) => range,
         other => panic!("{other:?} is no answer of a range"),
     }
 }
-/// The answer of a nested txn.
+/// Returns the nested txn response at index `at` of a txn response.
 pub fn nested(answer: &pb::TxnResponse, at: usize) -> &pb::TxnResponse {
     match &answer.responses[at].response {
         Some(Answer::ResponseTxn(txn)) => txn,

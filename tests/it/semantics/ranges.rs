@@ -1,15 +1,15 @@
-//! Ranges: every combination of what can be asked, against a list of pairs that is searched by hand.
+//! Ranges: every combination of request options, checked against a simple in-memory model.
 
 use super::*;
 use quorate::api::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use std::collections::BTreeMap;
 
-/// The pairs after each revision, from an empty store on.
-type Past = Vec<BTreeMap<Vec<u8>, mvccpb::KeyValue>>;
+/// The model: all key-value pairs at each revision, indexed by revision.
+type History = Vec<BTreeMap<Vec<u8>, mvccpb::KeyValue>>;
 
-/// Fills the store, and keeps account of it.
-async fn fill(server: &Server) -> Past {
-    let mut past: Past = vec![BTreeMap::new(); 2];
+/// Fills the store, and returns the model of its history.
+async fn fill(server: &Server) -> History {
+    let mut past: History = vec![BTreeMap::new(); 2];
     let steps = [
         ("b", "7"),
         ("a", "3"),
@@ -45,7 +45,7 @@ async fn fill(server: &Server) -> Past {
     past
 }
 
-/// What a pair is sorted by.
+/// Returns the sort key of a pair for `target`.
 fn rank(kv: &mvccpb::KeyValue, target: SortTarget) -> (i64, &[u8]) {
     match target {
         SortTarget::Key => (0, &kv.key),
@@ -56,8 +56,8 @@ fn rank(kv: &mvccpb::KeyValue, target: SortTarget) -> (i64, &[u8]) {
     }
 }
 
-/// The answer, with values even when only keys are wanted.
-fn expected(past: &Past, request: &pb::RangeRequest) -> pb::RangeResponse {
+/// Computes the expected response from the model. It includes values even if `keys_only` is set.
+fn expected(past: &History, request: &pb::RangeRequest) -> pb::RangeResponse {
     let at = match usize::try_from(request.revision) {
         Ok(0) | Err(_) => past.len() - 1,
         Ok(at) => at,
@@ -80,7 +80,7 @@ fn expected(past: &Past, request: &pb::RangeRequest) -> pb::RangeResponse {
         (request.min_create_revision, request.max_create_revision),
     ];
     if request.sort_order() == SortOrder::None && bounds == [(0, 0); 2] && limit > 0 {
-        // One more than asked for, in the order of keys, before anything is sorted.
+        // In this case etcd takes `limit + 1` pairs in key order before it sorts.
         kvs.truncate(limit + 1);
     }
     let within =
@@ -108,7 +108,7 @@ fn everything() -> Vec<pb::RangeRequest> {
         SortTarget::Mod,
         SortTarget::Value,
     ];
-    // Bounds on the mod and the create revision.
+    // Filters: the minimum and maximum mod revision, then the minimum and maximum create revision.
     let bounds = [[0, 0, 0, 0], [5, 0, 0, 0], [0, 6, 0, 0], [3, 10, 2, 7], [0, 0, 4, 0]];
     let mut all = Vec::new();
     for (key, end) in ranges {
@@ -126,8 +126,8 @@ fn everything() -> Vec<pb::RangeRequest> {
                             max_mod_revision: max_mod,
                             min_create_revision: min_create,
                             max_create_revision: max_create,
-                            // Each beside every other, over the whole list: 7 and 11 divide
-                            // none of the lengths above.
+                            // Over the whole list, each flag meets every other option, because 7
+                            // and 11 divide none of the lengths above.
                             serializable: flags % 2 == 0,
                             keys_only: flags % 7 < 3,
                             count_only: flags % 11 == 0,
@@ -157,7 +157,7 @@ fn every_combination() {
             let there = &past[usize::try_from(at).expect("positive")];
             let mut keys = std::collections::BTreeSet::new();
             for (kv, wanted) in answer.kvs.iter().zip(&wanted.kvs) {
-                // Which of several equals comes first is nobody's promise.
+                // The order of ties is unspecified, so compare sort keys rather than pairs.
                 let mut whole = kv.clone();
                 if request.keys_only {
                     assert!(kv.value.is_empty(), "{context}");
@@ -186,14 +186,14 @@ fn which_revisions_can_be_read() {
         assert_eq!(&edge.kvs[0].value[..], b"2");
         let newest = server.range(at(-1)).await.expect("below zero means the newest");
         assert_eq!(&newest.kvs[0].value[..], b"3");
-        // Inside of a txn only zero does.
+        // In a txn, only revision 0 means the current revision.
         let inside = |revision| txn([Op::RequestRange(at(revision)), Op::RequestPut(put("j", ""))]);
         assert_eq!(text(server.txn(inside(-1)).await), COMPACTED);
         assert_eq!(text(server.txn(inside(2)).await), COMPACTED);
         assert_eq!(text(server.txn(inside(9)).await), FUTURE);
         assert_eq!(server.get("j").await, None, "a txn that is refused does nothing");
         if crate::harness::is_quorate() {
-            // Since 3.6; before, an order that nobody knows was none.
+            // etcd refuses an unknown sort option since 3.6. Earlier versions ignore it.
             for strange in [
                 pb::RangeRequest { sort_order: 3, ..at(0) },
                 pb::RangeRequest { sort_target: 5, ..at(0) },
@@ -205,7 +205,7 @@ fn which_revisions_can_be_read() {
     });
 }
 
-/// Answers that are too long to be made as one say what short ones do.
+/// Responses that are too large to encode at once have the same content as small ones.
 #[test]
 fn long_answers_are_whole() {
     with_server("sem-long", &[], |server| async move {
@@ -254,35 +254,35 @@ fn long_answers_are_whole() {
     });
 }
 
-/// However many keys there are, none is left out where one way of reading hands over to the next.
+/// No key is lost at any result size, including where a read moves from one code path to the next.
 #[test]
 fn no_length_loses_a_key() {
     const KEYS: usize = 2_600;
     with_server("sem-lengths", &[], |server| async move {
         for from in (0..KEYS).step_by(100) {
             let puts = (from..from + 100).map(|n| {
-                // Ordered by value the keys come backwards.
+                // Sorting by value reverses the key order.
                 Op::RequestPut(put(&format!("n{n:04}"), &format!("{:04}", KEYS - n)))
             });
             server.txn(txn(puts)).await.expect("a txn");
         }
         let expected: Vec<String> = (0..KEYS).map(|n| format!("n{n:04}")).collect();
         for limit in [300, 600, 950, 1_000, 1_050, 1_500, 1_999, 2_000, 2_001, 2_500, 0] {
-            let asked = pb::RangeRequest { limit, ..range("n", "o") };
+            let request = pb::RangeRequest { limit, ..range("n", "o") };
             let wanted = if limit == 0 { KEYS } else { limit as usize };
-            let found = server.range(asked.clone()).await.expect("a range");
+            let found = server.range(request.clone()).await.expect("a range");
             assert_eq!(keys(&found.kvs), expected[..wanted], "limit {limit}");
-            let by_value = pb::RangeRequest { sort_order: 1, sort_target: 4, ..asked.clone() };
+            let by_value = pb::RangeRequest { sort_order: 1, sort_target: 4, ..request.clone() };
             let found = server.range(by_value.clone()).await.expect("a range");
             let backwards: Vec<String> = expected.iter().rev().take(wanted).cloned().collect();
             assert_eq!(keys(&found.kvs), backwards, "by value, limit {limit}");
-            let pieces = server.kv().range_stream(asked.clone()).await.expect("a stream");
-            let (mut pieces, mut streamed) = (pieces.into_inner(), Vec::new());
-            while let Some(piece) = pieces.message().await.expect("a piece") {
-                streamed.extend(keys(&piece.range_response.expect("a part of the answer").kvs));
+            let chunks = server.kv().range_stream(request.clone()).await.expect("a stream");
+            let (mut chunks, mut streamed) = (chunks.into_inner(), Vec::new());
+            while let Some(chunk) = chunks.message().await.expect("a piece") {
+                streamed.extend(keys(&chunk.range_response.expect("a part of the answer").kvs));
             }
             assert_eq!(streamed, expected[..wanted], "in pieces, limit {limit}");
-            let both = txn([asked, by_value].map(Op::RequestRange));
+            let both = txn([request, by_value].map(Op::RequestRange));
             let both = server.txn(both).await.expect("a txn");
             assert_eq!(keys(&ranged(&both, 0).kvs), expected[..wanted], "in a txn, limit {limit}");
             assert_eq!(keys(&ranged(&both, 1).kvs), backwards, "in a txn, by value, {limit}");

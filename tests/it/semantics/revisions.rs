@@ -46,7 +46,8 @@ fn a_generation_ends_with_its_delete() {
         assert_eq!(server.get("k").await, None);
         server.set("k", "3").await;
         assert_eq!(of(server.get("k").await.expect("there")), (6, 6, 1));
-        // The past stays as it was, and a read tells the revision of now.
+        // A read at a past revision returns the old version, with the current revision in its
+        // header.
         let past = server.range(pb::RangeRequest { revision: 4, ..range("k", "") }).await;
         let past = past.expect("the past");
         assert_eq!(revision_of(&past.header), 6);
@@ -62,8 +63,8 @@ fn one_txn_is_one_revision_numbered_within() {
         assert_eq!(revision_of(&made.header), 2);
         let all = server.range(range("a", "z")).await.expect("all");
         assert!(all.kvs.iter().all(|kv| (kv.create_revision, kv.mod_revision) == (2, 2)));
-        // Events tell the order of the changes within the revision.
-        let mut watch = watches::Watching::open(&server, watches::on("a", "z", 2)).await;
+        // Events arrive in the order of the changes within the revision.
+        let mut watch = watches::WatchStream::open(&server, watches::on("a", "z", 2)).await;
         assert_eq!(watches::changed(&watch.next().await), ["PUT c", "PUT a", "PUT b"]);
         // A key may change twice in one revision: put by one nested txn, deleted by a later one.
         let twice = txn([
@@ -73,7 +74,7 @@ fn one_txn_is_one_revision_numbered_within() {
         assert_eq!(revision_of(&server.txn(twice).await.expect("allowed").header), 3);
         assert_eq!(watches::changed(&watch.next().await), ["PUT a", "DELETE a"]);
         assert_eq!(server.get("a").await, None);
-        // A range of deletes is numbered in key order.
+        // A range delete produces its events in key order.
         let gone = pb::DeleteRangeRequest { prev_kv: true, ..delete("a", "z") };
         let gone = server.delete(gone).await.expect("deleted");
         assert_eq!((gone.deleted, keys(&gone.prev_kvs)), (2, vec!["b".into(), "c".into()]));

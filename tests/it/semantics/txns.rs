@@ -1,12 +1,12 @@
-//! Txns: compares, what sees what, what fails as a whole, and duplicate keys.
+//! Txns: compares, visibility of earlier operations, atomic failure, and duplicate keys.
 
 use super::*;
 use CompareResult::{Equal, Greater, Less, NotEqual};
 use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
 
 async fn holds(server: &Server, compares: Vec<pb::Compare>) -> bool {
-    let asked = pb::TxnRequest { compare: compares, ..Default::default() };
-    server.txn(asked).await.expect("a txn of compares").succeeded
+    let request = pb::TxnRequest { compare: compares, ..Default::default() };
+    server.txn(request).await.expect("a txn of compares").succeeded
 }
 
 #[test]
@@ -26,27 +26,27 @@ fn compares() {
             ("k", Equal, value("n"), true),
             ("k", Greater, value("m"), true),
             ("k", Less, value("na"), true),
-            // A key that is not there is zero in every number,
+            // For a missing key, every numeric field compares as zero.
             ("no", Equal, Version(0), true),
             ("no", Equal, CreateRevision(0), true),
             ("no", Less, ModRevision(1), true),
             ("no", Equal, Lease(0), true),
             ("no", Greater, Version(0), false),
-            // and its value compares as nothing does, not even as different.
+            // Every value compare on a missing key fails, even `NotEqual`.
             ("no", Equal, value(""), false),
             ("no", NotEqual, value("x"), false),
             ("no", Less, value("x"), false),
         ];
         for (key, result, operand, wanted) in cases {
-            let asked = compare(key, result, operand);
-            assert_eq!(holds(&server, vec![asked.clone()]).await, wanted, "{asked:?}");
+            let request = compare(key, result, operand);
+            assert_eq!(holds(&server, vec![request.clone()]).await, wanted, "{request:?}");
         }
-        // All of them together.
+        // A txn succeeds only if all of its compares hold.
         let (yes, no) = (compare("k", Equal, Version(2)), compare("k", Equal, Version(3)));
         assert!(holds(&server, vec![yes.clone(), yes.clone()]).await);
         assert!(!holds(&server, vec![yes.clone(), no]).await);
         assert!(holds(&server, vec![]).await);
-        // Without an operand it is compared with zero.
+        // A compare without an operand compares with zero.
         let bare = pb::Compare { target_union: None, ..yes };
         assert!(!holds(&server, vec![bare.clone()]).await);
         let nothing = pb::Compare { key: "no".into(), ..bare };
@@ -67,7 +67,7 @@ fn compares_of_ranges() {
         assert!(holds(&server, over("c", compare("a", Equal, value()))).await, "each is v");
         assert!(!holds(&server, over("c", compare("a", Equal, Version(1)))).await, "b is at 2");
         assert!(holds(&server, over("\0", compare("a", Greater, Version(0)))).await);
-        // An empty range is compared once, as a key that is not there.
+        // An empty range is compared like a single missing key.
         assert!(holds(&server, over("z", compare("x", Equal, Version(0)))).await);
         assert!(!holds(&server, over("z", compare("x", Greater, Version(0)))).await);
         assert!(!holds(&server, over("z", compare("x", NotEqual, value()))).await);
@@ -88,9 +88,9 @@ fn nested_compares_are_decided_before_anything_is_done() {
         let answer = server.txn(outer).await.expect("a txn");
         assert!(nested(&answer, 1).succeeded, "decided while k was not there");
         assert_eq!(&server.get("seen").await.expect("put").value[..], b"before");
-        // A range sees what the txn has done before it.
+        // A range sees the txn's earlier writes.
         assert_eq!(keys(&ranged(&answer, 2).kvs), ["k"]);
-        // Headers within: revisions alone, and none at all in a nested txn's own.
+        // Inner headers have only a revision, and a nested txn's own header is empty.
         assert_eq!((answer.responses.len(), revision_of(&answer.header)), (3, 2));
         let inner = nested(&answer, 1).header.unwrap_or_default();
         assert_eq!(inner, pb::ResponseHeader::default());
@@ -110,8 +110,8 @@ fn the_inner_range_counts_the_revision_that_is_being_made() {
         let read = || Op::RequestRange(range("k", ""));
         let before_and_after = txn([read(), Op::RequestPut(put("j", "1")), read()]);
         let answer = server.txn(before_and_after).await.expect("a txn");
-        let told = |at| revision_of(&ranged(&answer, at).header);
-        assert_eq!((told(0), told(2), revision_of(&answer.header)), (2, 3, 3));
+        let revision_at = |at| revision_of(&ranged(&answer, at).header);
+        assert_eq!((revision_at(0), revision_at(2), revision_of(&answer.header)), (2, 3, 3));
     });
 }
 
@@ -129,10 +129,10 @@ fn what_is_checked_first_fails_the_whole() {
         for (op, words) in bad {
             let whole = txn([Op::RequestPut(put("a", "1")), op.clone()]);
             assert_eq!(text(server.txn(whole).await), words);
-            // At any depth,
+            // A bad operation fails the whole txn at any depth.
             let deep = txn([Op::RequestPut(put("a", "1")), Op::RequestTxn(txn([op.clone()]))]);
             assert_eq!(text(server.txn(deep).await), words);
-            // but only on the way that is taken.
+            // A bad operation in a branch that is not taken is ignored.
             let aside = pb::TxnRequest {
                 success: list([Op::RequestRange(range("a", ""))]),
                 failure: list([op, Op::RequestPut(put("c", ""))]),
@@ -168,24 +168,24 @@ fn a_key_is_put_once_and_not_where_it_is_deleted() {
             vec![sub(vec![sub(vec![put("a")])]), put("a")],
         ];
         for ops in refused {
-            let asked = txn(ops);
-            let answer = server.txn(asked.clone()).await;
-            assert_eq!(text(answer), DUPLICATE_KEY, "{asked:?}");
+            let request = txn(ops);
+            let answer = server.txn(request.clone()).await;
+            assert_eq!(text(answer), DUPLICATE_KEY, "{request:?}");
         }
         let allowed = [
             vec![delete("a", ""), delete("a", "c")],
-            // A delete of everything from a key on is not looked into.
+            // A delete with an open-ended range is not checked for overlap.
             vec![put("b"), delete("a", "\0")],
             // The two branches of one txn may share a key.
             vec![either(vec![put("a")], vec![put("a")])],
-            // A delete of a later sibling over an earlier one's put is not noticed.
+            // A delete in a later nested txn is not checked against an earlier one's put.
             vec![sub(vec![put("a")]), sub(vec![delete("a", "")])],
         ];
         for ops in allowed {
-            let asked = txn(ops);
-            server.txn(asked.clone()).await.unwrap_or_else(|e| panic!("{asked:?}: {e}"));
+            let request = txn(ops);
+            server.txn(request.clone()).await.unwrap_or_else(|e| panic!("{request:?}: {e}"));
         }
-        // Both lists are looked at, whichever is taken.
+        // Both branches are checked for duplicates, whichever is taken.
         let aside = pb::TxnRequest { failure: list([put("a"), put("a")]), ..Default::default() };
         assert_eq!(text(server.txn(aside).await), DUPLICATE_KEY);
     });
@@ -199,14 +199,14 @@ fn operations_are_counted_level_by_level() {
         server.txn(txn(reads(4))).await.expect("as many as allowed");
         assert_eq!(text(server.txn(txn(reads(5))).await), TOO_MANY);
         let compares = vec![compare("k", Equal, Version(0)); 5];
-        let asked = pb::TxnRequest { compare: compares, ..Default::default() };
-        assert_eq!(text(server.txn(asked).await), TOO_MANY);
+        let request = pb::TxnRequest { compare: compares, ..Default::default() };
+        assert_eq!(text(server.txn(request).await), TOO_MANY);
         let other = pb::TxnRequest { failure: list(reads(5)), ..Default::default() };
         assert_eq!(text(server.txn(other).await), TOO_MANY);
-        // A nested txn has what its parent leaves.
+        // A nested txn may use only the part of the limit that its parent has not used.
         server.txn(txn([Op::RequestTxn(txn(reads(3)))])).await.expect("one and three");
         assert_eq!(text(server.txn(txn([Op::RequestTxn(txn(reads(4)))])).await), TOO_MANY);
-        // Siblings each have it.
+        // Each nested txn gets that remainder in full, regardless of its siblings.
         let twice = txn([Op::RequestTxn(txn(reads(2))), Op::RequestTxn(txn(reads(2)))]);
         server.txn(twice).await.expect("two and two");
     });

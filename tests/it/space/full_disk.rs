@@ -1,4 +1,5 @@
-//! Real file systems without a free byte: the store's, the WAL's, and one member's of three.
+//! Tests real file systems that are completely full: the store's disk, the WAL's disk, and the disk
+//! of one member out of three.
 
 use super::{SmallDisk, newest_revision, until};
 use crate::client::Client;
@@ -18,7 +19,7 @@ fn fill(disk: &SmallDisk) -> PathBuf {
     path
 }
 
-/// Waits until the member holds the space that it keeps for a full disk.
+/// Waits until the member has reserved the space that it needs to survive a full disk.
 async fn has_reserves(data_dir: &std::path::Path, wal_dir: &std::path::Path) {
     let is_spare = |it: std::fs::DirEntry| it.file_name().to_string_lossy().starts_with("spare-");
     until("the member has a reserve file and a spare segment", || async {
@@ -46,13 +47,13 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
     let (member, data_dir) = (&mut cluster.members[0], disk.0.join("data"));
     member.set_flag("--data-dir", &data_dir.display().to_string());
     member.start();
-    member.serves();
+    member.wait_until_serving();
     let (client, ctl) = (Client::new(&member.client()), member.ctl());
     for from in (0..KEYS).step_by(100) {
         let put = |n| pb::PutRequest { key: key(n).into(), ..Default::default() };
         let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };
         let success = (from..from + 100).map(op).collect();
-        client.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("there is room");
+        client.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("the disk has space");
     }
     has_reserves(&data_dir, &data_dir.join("member/wal")).await;
     until("all is saved", || async { has_metric(member, "quorate_store_file_age_seconds 0") })
@@ -61,7 +62,7 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
     until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
     member.kill();
     member.start();
-    // Not `serves`: the alarm makes `/health` fail.
+    // Not `wait_until_serving`: the alarm makes `/health` fail.
     until("it is back", || async { client.all("none").await.is_ok() }).await;
 
     let (mut from, mut batch, mut refusals) = (0, KEYS, 0);
@@ -78,7 +79,7 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
         }
         ctl.run(&["compact", "--physical", &newest_revision(&ctl)]);
     }
-    assert!(refusals > 0, "the disk had no room for all tombstones");
+    assert!(refusals > 0, "the disk had no space for all tombstones");
     assert_eq!(client.all("k/").await.expect("a range").count, 0);
     until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
 }
@@ -93,17 +94,17 @@ async fn a_full_wal_disk_raises_the_alarm_until_it_has_room() {
         Cluster::start("full-wal-data", 1, &[&format!("--wal-dir={}", wal_dir.display())]);
     let member = &cluster.members[0];
     let (client, ctl) = (Client::new(&member.client()), member.ctl());
-    client.put("key", "v").await.expect("there is room");
+    client.put("key", "v").await.expect("the disk has space");
     has_reserves(&member.data_dir, &wal_dir).await;
     let filler = fill(&disk);
     until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
-    assert_eq!(client.put("more", "v").await.expect_err("no room").message(), EXCEEDED);
+    assert_eq!(client.put("more", "v").await.expect_err("the disk is full").message(), EXCEEDED);
     assert!(has_metric(member, "quorate_disk_full{file=\"wal\"} 1"));
     assert!(has_metric(member, "quorate_disk_full{file=\"store\"} 0"));
     assert_eq!(ctl.ok(&["del", "key"]), "1\n");
     std::fs::remove_file(filler).expect("it is there");
     until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
-    // More than the disk holds goes through it.
+    // Write more than the WAL's disk can hold in total.
     let value = "v".repeat(1 << 20);
     for _ in 0..160 {
         until("a put is accepted", || async { client.put("large", &value).await.is_ok() }).await;
@@ -126,23 +127,23 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
         for client in &clients[1..] {
             let _ = client.move_leader(id).await;
         }
-        clients[0].leads().await
+        clients[0].is_leader().await
     })
     .await;
     has_reserves(&data_dir, &data_dir.join("member/wal")).await;
     let filler = fill(&disk);
     until("another member leads", || async {
-        clients[1].leads().await || clients[2].leads().await
+        clients[1].is_leader().await || clients[2].is_leader().await
     })
     .await;
 
     let value = "v".repeat(500_000);
     for n in 0..80 {
-        clients[1 + n % 2].put(&format!("k/{n}"), &value).await.expect("two members have room");
+        clients[1 + n % 2].put(&format!("k/{n}"), &value).await.expect("two members have space");
     }
-    assert_eq!(clients[0].put("more", "v").await.expect_err("no room").message(), EXCEEDED);
+    assert_eq!(clients[0].put("more", "v").await.expect_err("the disk is full").message(), EXCEEDED);
     assert_eq!(cluster.members[1].ctl().ok(&["alarm", "list"]), "");
-    full.says(&["NOSPACE on this member", "stopped replicating"]);
+    full.wait_for_log(&["NOSPACE on this member", "stopped replicating"]);
     let errors = clients[0].status().await.expect("a status").errors;
     assert!(
         errors.iter().any(|it| it.starts_with("quorate: NOSPACE on this member")),
@@ -163,5 +164,5 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     let (key, range_end) = ("k/".into(), "k0".into());
     let count = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
     assert_eq!(clients[0].range(count).await.expect("a range").count, 80);
-    full.says(&["disk space is available again"]);
+    full.wait_for_log(&["disk space is available again"]);
 }

@@ -1,10 +1,11 @@
-//! The forms of certificates, key files and tokens in the tables of `pki`, against a real member:
-//! what is accepted works, and what is refused is refused for the stated reason.
+//! Tries the variants ("forms") of certificates, key files and tokens from the tables in `pki`
+//! against a real member. Accepted forms must work, and refused ones must be refused for the stated
+//! reason.
 
 use super::pki::chains::{self, Chain, OK};
 use super::pki::probe::{self, Server, quorate};
 use super::pki::{ALT_NAMES, BASIC_CONSTRAINTS, Key, Spec, der, files, pem, tokens, unpem};
-use crate::harness::{Cluster, PATIENCE, Ran};
+use crate::harness::{Cluster, WAIT_TIMEOUT, Ran};
 use quorate::api::tokens::Jwt;
 use quorate::types::prng::Prng;
 use quorate_requires::requires;
@@ -13,7 +14,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 const BOTH_VERSIONS: &str = "1.2 1.3";
 
-/// Tries every form, and fails with all whose outcome is not the expected effect or refusal.
+/// Asserts that each form's outcome is the expected effect or refusal, and reports all mismatches
+/// together.
 fn check<'a>(
     outcomes: impl Iterator<Item = (&'a str, Result<String, String>, Result<&'a str, &'a str>)>,
 ) {
@@ -133,10 +135,10 @@ fn a_session_is_not_resumed_after_its_ca_has_expired() {
         }
         let begun = Instant::now();
         while get().is_some() {
-            assert!(begun.elapsed() < PATIENCE, "the session outlives its CA");
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "the session outlives its CA");
             std::thread::sleep(Duration::from_millis(100));
         }
-        return server.member.says(&["CN=root", "issuer's certificate expired at"]);
+        return server.member.wait_for_log(&["CN=root", "issuer's certificate expired at"]);
     }
     panic!("no session was resumed:\n{}", server.member.log_text());
 }
@@ -190,7 +192,7 @@ fn members_and_the_tool_work_with_the_auto_tls_files_of_etcd() {
         member.start();
     }
     for member in &cluster.members {
-        member.says(&["ready to serve client requests"]);
+        member.wait_for_log(&["ready to serve client requests"]);
         let mut put = probe::ctl(&member.client());
         let ran = Ran::from(
             put.args(["--insecure-skip-tls-verify", "put", "a", "b"]).output().expect("it runs"),
@@ -220,7 +222,7 @@ fn damaged_certificates_and_keys_cause_no_panic() {
     for spec in specs.filter(|it| it.key.kind == "P-256" && it.signing.hash == "sha256") {
         let der = spec.signed_by(&Spec::ca("root"));
         for _ in 0..20 {
-            // This is the public way to the parser that TLS uses.
+            // `Jwt::new` is the public entry point to the parser that TLS uses.
             match Jwt::new("ES256", None, Some(&damage(&der)), 1) {
                 Ok(_) => accepted += 1,
                 Err(_) => refused += 1,

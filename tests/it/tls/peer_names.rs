@@ -1,5 +1,5 @@
-//! The check of a peer's address against all of its reverse names. The test runs in its own network
-//! and mount namespaces, with its own hosts file and name server.
+//! Tests that a peer's certificate is checked against all reverse DNS names of its address. The
+//! test runs in its own network and mount namespaces, with its own hosts file and name server.
 
 use super::pki::chains::Chain;
 use super::pki::probe::{Server, quorate};
@@ -56,7 +56,8 @@ fn run_in_namespaces() {
     assert!(ran.code == 0 && ran.stdout.contains(" 1 passed"), "{}{}", ran.stdout, ran.stderr);
 }
 
-/// Answers every PTR query with `NAMES`, and knows nothing else.
+/// Starts a name server that answers every PTR query with `NAMES`, and all other queries with
+/// NXDOMAIN.
 fn serve_dns() {
     let socket = UdpSocket::bind("127.0.0.1:53").expect("the port is free in a new namespace");
     std::thread::spawn(move || {

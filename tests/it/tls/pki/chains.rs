@@ -10,14 +10,14 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Chain {
     pub root: Spec,
-    /// From the root down.
+    /// The intermediate CAs, from the root down.
     pub intermediates: Vec<Spec>,
     pub leaf: Spec,
     /// Whether the first certificate after the root signs itself.
     pub is_detached: bool,
     /// Chooses the trusted certificates from the path, which begins with the root.
     pub trust: fn(&[Vec<u8>]) -> Vec<Vec<u8>>,
-    /// Chooses the presented certificates from the same path.
+    /// Chooses the presented certificates from the path, which begins with the root.
     pub present: fn(&[Vec<u8>]) -> Vec<Vec<u8>>,
     /// Whether the handshake is signed with a key that is not the leaf's.
     pub has_wrong_key: bool,
@@ -28,7 +28,7 @@ pub struct Chain {
 }
 
 pub struct Issued {
-    /// PEM.
+    /// The trusted certificates, as PEM.
     pub trusted: String,
     pub presented: Vec<Vec<u8>>,
     pub key: Key,
@@ -77,7 +77,7 @@ impl Chain {
 pub struct Form {
     pub name: String,
     pub change: Arc<dyn Fn(&mut Chain) + Send + Sync>,
-    /// A part of the reason with which Quorate refuses it as a client's chain, or `OK`.
+    /// Part of the error with which Quorate refuses this chain from a client, or `OK`.
     pub refusal: &'static str,
 }
 
@@ -241,7 +241,7 @@ fn fields(table: &mut Table) {
     });
 }
 
-/// Key types, and the reason for which Quorate refuses each.
+/// Key types, each with the reason for which Quorate refuses it, or `OK`.
 pub const KEY_TYPES: [(&str, &str); 15] = [
     ("P-256", OK),
     ("P-384", OK),

@@ -15,7 +15,7 @@ pub fn sequence(elements: &[Vec<u8>]) -> Vec<u8> {
     tagged(0x30, &elements.concat())
 }
 
-/// `bytes` are in two's complement.
+/// Encodes an INTEGER from its two's-complement `bytes`.
 pub fn integer(bytes: &[u8]) -> Vec<u8> {
     tagged(2, bytes)
 }

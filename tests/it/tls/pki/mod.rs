@@ -35,7 +35,8 @@ fn key_directory() -> PathBuf {
     directory
 }
 
-/// The contents of a file in the key directory. If several threads make it, the first one wins.
+/// Returns the contents of a file in the key directory, creating it with `make` if it is missing.
+/// If several threads race, the first one wins.
 fn cached(name: &str, make: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     let path = key_directory().join(name);
     if !path.exists() {
@@ -90,7 +91,7 @@ impl Key {
         self.kind.starts_with("RSA")
     }
 
-    /// The name of its PKCS#8 file, for the arguments of `openssl`.
+    /// Returns the name of the key's PKCS#8 file, for use in `openssl` arguments.
     pub fn file(self) -> String {
         self.pem();
         format!("{}.{}", self.owner, self.kind)
@@ -123,7 +124,7 @@ impl Key {
     pub fn sign(self, signing: Signing, message: &[u8]) -> Vec<u8> {
         let (file, hash) = (self.file(), signing.hash);
         if (self.kind, hash) == ("P-256", "sha256") {
-            // The common case is too frequent to start a process for.
+            // Sign the common case in-process, because starting `openssl` each time is too slow.
             let random = ring::rand::SystemRandom::new();
             let algorithm = &ECDSA_P256_SHA256_ASN1_SIGNING;
             let key = EcdsaKeyPair::from_pkcs8(algorithm, &unpem(&self.pem()), &random);
@@ -143,7 +144,7 @@ impl Key {
         openssl(&format!("dgst -{hash} -sign {file} {padding}"), message)
     }
 
-    /// The AlgorithmIdentifier of its signatures.
+    /// Returns the AlgorithmIdentifier of this key's signatures.
     fn algorithm(self, signing: Signing) -> Vec<u8> {
         let (rsa, ecdsa, digest) = match signing.hash {
             "md5" => (4, "0", 0),
@@ -191,11 +192,12 @@ pub struct Spec {
     pub subject: Vec<u8>,
     /// Replaces the subject of the issuer.
     pub issuer: Option<Vec<u8>>,
-    /// Times as in DER. Those with a four-digit year become a GeneralizedTime.
+    /// The start and end of the validity, in DER's time format. A time with a four-digit year
+    /// becomes a GeneralizedTime.
     pub validity: [&'static str; 2],
-    /// OID, criticality and value.
+    /// Each extension's OID, criticality and value.
     pub extensions: Vec<(&'static str, bool, Vec<u8>)>,
-    /// How the issuer signs it.
+    /// How the issuer signs this certificate.
     pub signing: Signing,
     /// Changes the finished encoding.
     pub damage: fn(&mut Vec<u8>),

@@ -1,9 +1,9 @@
-//! Presents forms to a server or to a command-line tool, be it Quorate's or etcd's.
+//! Tries certificates and keys against a server or a command-line tool, either Quorate's or etcd's.
 
 use super::chains::{Chain, Issued};
 use super::files::Files;
 use super::{Key, Signing, Spec, pem};
-use crate::harness::{Cluster, Member, PATIENCE, Ran, TempDir, channel, free_port, runtime};
+use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran, TempDir, channel, free_port, runtime};
 use quorate::api::proto::authpb::Permission;
 use quorate::api::proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -62,7 +62,7 @@ impl Server {
         server
     }
 
-    /// Replaces a file in one step and returns its path.
+    /// Atomically replaces a file in the member's directory, and returns its path.
     pub fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> String {
         let (draft, path) = (self.dir.path().join("draft"), self.dir.path().join(name));
         std::fs::write(&draft, contents).expect("written");
@@ -78,11 +78,13 @@ impl Server {
         }
     }
 
-    /// Starts it and waits until it serves. The error is the end of its log.
+    /// Starts the member and waits until it serves. If it exits instead, the error is its last log
+    /// line.
     pub fn start(&mut self) -> Result<(), String> {
         self.member.start();
         let (begun, runtime, address) = (Instant::now(), runtime(), self.member.client());
-        // Not the JSON gateway: etcd's needs the member's own certificate to be trusted.
+        // Probe over gRPC, because etcd's JSON gateway needs the member's own certificate to be
+        // trusted.
         let read = async || {
             let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
             let mut client = KvClient::new(channel(&address));
@@ -90,15 +92,15 @@ impl Server {
         };
         while !matches!(runtime.block_on(read()), Ok(Ok(_))) {
             if self.member.ends_within(Duration::from_millis(10)).is_some() {
-                return Err(self.last_words());
+                return Err(self.last_log_line());
             }
-            assert!(begun.elapsed() < PATIENCE, "it does not serve:\n{}", self.member.log_text());
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "it does not serve:\n{}", self.member.log_text());
         }
         Ok(())
     }
 
-    /// The last line of the log of a member that has ended.
-    fn last_words(&self) -> String {
+    /// Returns the last log line of a member that has exited.
+    fn last_log_line(&self) -> String {
         self.member.log_text().lines().last().unwrap_or_default().to_string()
     }
 
@@ -106,7 +108,7 @@ impl Server {
     fn rejection(&self) -> String {
         const REJECTED: &str = "rejected connection";
         if self.member.binary == quorate() {
-            self.member.says(&[REJECTED]);
+            self.member.wait_for_log(&[REJECTED]);
         }
         let log = self.member.log_text();
         log.lines().find(|line| line.contains(REJECTED)).unwrap_or_default().to_string()
@@ -140,7 +142,8 @@ impl Server {
         runtime().block_on(enable).expect("auth is enabled");
     }
 
-    /// Starts a member for the chain, and returns the TLS versions with which it accepts it.
+    /// Starts a member that trusts the chain's CA, and returns the TLS versions with which it
+    /// accepts the chain.
     pub fn try_chain(&mut self, chain: &Chain, issued: &Issued) -> Result<String, String> {
         self.set_file("trusted-ca-file", &issued.trusted);
         let side = if self.prefix.is_empty() { "client" } else { "peer" };
@@ -201,7 +204,8 @@ impl Server {
         Some(versions.join(" ")).filter(|it| !it.is_empty())
     }
 
-    /// Starts a member with users, and returns the one that a certificate with this subject is.
+    /// Returns the user that a certificate with this subject authenticates as. The first call
+    /// starts the member and creates the users.
     pub fn user_of(&mut self, subject: &[u8]) -> String {
         let root = Spec::ca("root");
         if !self.member.is_running() {
@@ -290,7 +294,7 @@ pub fn get(address: &str, config: &Arc<rustls::ClientConfig>) -> Option<rustls::
     let session = rustls::ClientConnection::new(config.clone(), name).expect("a session");
     // etcd serves its plain port for a moment before it exits over a bad file.
     let socket = TcpStream::connect(address).ok()?;
-    socket.set_read_timeout(Some(PATIENCE)).expect("set");
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
     socket.set_nodelay(true).expect("set");
     let mut stream = rustls::StreamOwned::new(session, socket);
     stream.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").ok()?;

@@ -1,4 +1,4 @@
-//! The tables of `--auth-token` values with their key files, and of tokens that others sign.
+//! The tables of `--auth-token` values with their key files, and of externally signed tokens.
 
 use super::chains::OK;
 use super::der::{children, contents};
@@ -77,7 +77,7 @@ impl Form {
             "512" => "sha512",
             _ => "sha256",
         };
-        // The salt is not as long as the hash, as with OpenSSL's default.
+        // Use a PSS salt whose length differs from the hash's, as OpenSSL does by default.
         let signing = Signing { hash, salt: self.method.starts_with("PS").then_some(20) };
         let signature = match self.key.kind {
             "a secret" => {
